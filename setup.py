@@ -1,8 +1,8 @@
-"""Compiles the SIP core, and packs the shipped configuration with it.
+"""Build script: compile the SIP core with Cython and package the sample configuration.
 
-Every .pyx is compiled, and every .py with a .pxd beside it. A compiled module carries, as its ELF
-build id, a hash of all it was made from. The build compares that with the sources and looks at no
-times, so a module may come from anywhere: all clones of a user compile each module once.
+Every .pyx is compiled, and every .py that has a .pxd beside it. A compiled module carries a hash of
+all its inputs as its ELF build ID. The build compares that hash and ignores timestamps, so modules
+can be reused: all of a user's clones compile each module only once.
 """
 
 import fcntl
@@ -28,8 +28,8 @@ sys.path.insert(0, os.path.dirname(os.path.abspath(__file__)))
 from workers.system.version import NEXT, version_of
 
 PACKAGES = ("proxy", "workers")
-# -O1 with what inlines functions and moves apart what runs seldom takes 60 % of the time of -O2,
-# and calls cost no more processor time. What works through each message's bytes has all of -O2.
+# -O1 plus inlining and hot/cold splitting compiles in 60 % of the time of -O2, and calls use no
+# more CPU time. Modules that process each byte of a message get the full -O2.
 LIGHT = [
     "-O1",
     "-falign-functions",
@@ -49,21 +49,21 @@ FULL = ["-O2"]
 BY_BYTES = {"draft", "grammar", "lines", "message", "patching", "scanner", "siphash", "values"}
 COMPILE = ["-g0", "-w", "-pthread", "-fno-plt"]
 LINK = ["-pthread"]
-HEADER = "proxy/cold_paths.h"  # each module begins with it
+HEADER = "proxy/cold_paths.h"  # included first in every module
 DIRECTIVES = {
     "language_level": 3,
     "annotation_typing": False,
     "binding": False,
     "emit_code_comments": False,
 }
-SHARED = "proxy.shared_code"  # what Cython would put into every module
-LAST = "proxy.sip.message"  # of all modules; workers/system/pure_python.py says why
+SHARED = "proxy.shared_code"  # Cython's shared utility code
+LAST = "proxy.sip.message"  # installed last; see workers/system/pure_python.py
 IRREPLACEABLE = [
     Path("proxy/shared_code.pyx"),
     Path("proxy/shm/arena.pyx"),
     Path("workers/streams/socket_calls.pyx"),
 ]
-COPIED = ("proxy/sip/", "proxy/registrar/lookup.")  # policies may copy what is made there
+COPIED = ("proxy/sip/", "proxy/registrar/lookup.")  # policies may copy objects of these modules
 
 CACHE = Path(os.environ.get("XDG_CACHE_HOME") or os.path.expanduser("~/.cache"), "sipherd")
 CACHE_BYTES = 1 << 30
@@ -77,44 +77,44 @@ SHIPPED = [
 
 
 def files(ending):
-    """The files of the packages with this ending, in order."""
+    """Return the sorted paths of all package files with this suffix."""
     return sorted(path for package in PACKAGES for path in Path(package).rglob(f"*{ending}"))
 
 
 def compiled_sources():
-    """Every .pyx, and every .py with a .pxd beside it."""
+    """Return every .pyx, and every .py that has a .pxd beside it."""
     annotated = [path.with_suffix(".py") for path in files(".pxd") if path.stem != "__init__"]
     return files(".pyx") + [path for path in annotated if path.exists()]
 
 
 def wanted_sources():
-    """All that are compiled; for who is to begin in plain Python, what that cannot do."""
+    """Return the sources to compile; with SIPHERD_PURE, only those that have no Python version."""
     return IRREPLACEABLE if "SIPHERD_PURE" in os.environ else compiled_sources()
 
 
 def module_name(source):
-    """The name under which Python imports a file."""
+    """Return the dotted module name of a source file."""
     return ".".join(source.with_suffix("").parts)
 
 
 def is_ours(path):
-    """Whether a file is in our packages; Cython brought the others."""
+    """Return True if a file belongs to sipherd's packages rather than to Cython."""
     return path.parts[0] in PACKAGES
 
 
 def flags_of(source):
-    """How a module is compiled."""
+    """Return the C compiler flags for a module."""
     path = Path(source)
     return [*(FULL if path.suffix == ".pyx" or path.stem in BY_BYTES else LIGHT), *COMPILE]
 
 
 def directives_of(source):
-    """How Cython translates a module."""
+    """Return the Cython directives for a module."""
     return {**DIRECTIVES, "auto_pickle": None if source.startswith(COPIED) else False}
 
 
 def delete_leftovers():
-    """Delete what was compiled from sources that have gone: Python prefers it to a .py."""
+    """Delete compiled modules whose source is gone, because Python prefers them to a .py."""
     modules = {source.with_suffix("") for source in compiled_sources()}
     for path in files(".so"):
         if path.with_name(path.name.partition(".")[0]) not in modules:
@@ -122,7 +122,7 @@ def delete_leftovers():
 
 
 def put(source, target):
-    """Copy a module in one step: a server may run from `target`, and other builds read it."""
+    """Copy a module atomically, because a server or another build may be reading `target`."""
     target.parent.mkdir(parents=True, exist_ok=True)
     part = target.with_name(f"{target.name}.{os.getpid()}")
     shutil.copyfile(source, part)
@@ -130,7 +130,7 @@ def put(source, target):
 
 
 def usable_cache():
-    """The folder of the cache; None where this user can write none."""
+    """Return the build cache directory, or None if it is not writable."""
     try:
         CACHE.mkdir(parents=True, exist_ok=True)
         (CACHE / "lock").touch()
@@ -140,7 +140,7 @@ def usable_cache():
 
 
 def trim(cache):
-    """Delete the modules that have not been used for longest, down to CACHE_BYTES."""
+    """Delete the least recently used cached modules until the cache fits in CACHE_BYTES."""
     size = 0
     for path in sorted(cache.glob("*.so"), key=lambda path: path.stat().st_mtime, reverse=True):
         size += path.stat().st_size
@@ -149,7 +149,7 @@ def trim(cache):
 
 
 class Origins:
-    """Tells by a hash what a module is made from."""
+    """A calculator of the hash of all inputs from which a module is compiled."""
 
     def __init__(self, compiler):
         from Cython import __version__ as cython
@@ -162,12 +162,12 @@ class Origins:
         self._tree = create_dependency_tree(quiet=True)
 
     def cimported_by(self, source):
-        """The modules whose declarations this file needs, its own among them."""
+        """Return the modules whose .pxd files this source depends on, including its own."""
         paths = map(Path, self._tree.all_dependencies(source))
         return {module_name(path) for path in paths if path.suffix == ".pxd" and is_ours(path)}
 
     def hash_of(self, name, source):
-        """The hash of the module's source, its declarations and all that they cimport."""
+        """Return the hash of a module's source, its .pxd dependencies and the build settings."""
         found = hashlib.sha256(
             self._shared + repr([name, flags_of(source), directives_of(source)]).encode()
         )
@@ -178,18 +178,19 @@ class Origins:
 
 
 class Translator:
-    """Translates modules to C, and reads the declarations that they share only once.
+    """A Cython-to-C translator that parses the shared .pxd declarations only once.
 
-    Cython reads them anew for each module, which takes most of its time: translating adds to them,
-    and a module gets whatever any declaration has used. So each module is translated by a process
-    of its own, which sees what the module's own declarations use.
+    Cython normally parses them again for each module, which takes most of its time. Translation
+    modifies the parsed declarations, and a module would get code for everything that any of them
+    uses. So each module is translated in a forked process that sees only what its own declarations
+    use.
     """
 
     def __init__(self, sources, origins):
         from Cython.Compiler.Errors import get_errors_count, open_listing_file
         from Cython.Compiler.Main import CompilationOptions, Context, default_options
 
-        gc.disable()  # hardly anything that Cython makes is garbage soon
+        gc.disable()  # Cython creates little short-lived garbage
         self._options = CompilationOptions(
             default_options,
             include_path=["."],
@@ -199,10 +200,10 @@ class Translator:
         self._context = Context.from_options(self._options)
         self._cimported = {source: origins.cimported_by(source) for source in sources}
         self._used = {}
-        open_listing_file(None)  # mistakes go to stderr
+        open_listing_file(None)  # errors go to stderr
         needed = set().union(*self._cimported.values())
         declarations = [path for path in files(".pxd") if module_name(path) in needed]
-        # each after those that it cimports: then it alone has used what is marked
+        # Parse each .pxd after its dependencies, so that new "used" marks belong to it alone.
         for path in sorted(declarations, key=lambda path: len(origins.cimported_by(str(path)))):
             self._context.find_module(module_name(path))
             self._used[module_name(path)] = self._take_marks()
@@ -211,7 +212,7 @@ class Translator:
         gc.freeze()
 
     def _take_marks(self):
-        """What is marked as used, without its marks from now on."""
+        """Return the declarations marked as used, and clear their marks."""
         read = self._context.pxds.items()
         scopes = [scope for name, (_, scope) in read if name.partition(".")[0] in PACKAGES]
         marked = [entry for scope in scopes for entry in scope.entries.values() if entry.used]
@@ -220,7 +221,7 @@ class Translator:
         return marked
 
     def translate(self, name, source, target):
-        """Make a C file from a module."""
+        """Translate a module to a C file in a forked process."""
         translate = self._translate_shared if name == SHARED else self._translate
         process = multiprocessing.get_context("fork").Process(
             target=translate, args=[name, source, target]
@@ -228,7 +229,7 @@ class Translator:
         process.start()
         process.join()
         if process.exitcode:
-            raise SystemExit(1)  # it has said why
+            raise SystemExit(1)  # the child has printed the error
 
     def _translate_shared(self, name, source, target):
         from Cython.Build.SharedModule import generate_shared_module
@@ -261,9 +262,9 @@ class Translator:
 
 
 class BuildModules(build_ext):
-    """Takes each module from where it was built before, and compiles the others on all cores.
+    """A build_ext command that reuses cached modules and compiles the rest on all cores.
 
-    All go into their places at the end, so a server that runs meanwhile notices nothing.
+    All modules are installed at the end, so a running server is not disturbed during the build.
     """
 
     def run(self):
@@ -271,7 +272,7 @@ class BuildModules(build_ext):
         super().run()
 
     def copy_extensions_to_source(self):
-        """Do nothing: with --inplace they are built beside their sources."""
+        """Do nothing, because with --inplace the modules are built beside their sources."""
 
     def build_extensions(self):
         delete_leftovers()
@@ -290,7 +291,7 @@ class BuildModules(build_ext):
             os.makedirs(self.build_temp, exist_ok=True)
             with tempfile.TemporaryDirectory(dir=self.build_temp) as folder:
                 needed = {flags_of(*ext.sources)[0] for ext in missing}
-                with ThreadPoolExecutor() as pool:  # while the declarations are read
+                with ThreadPoolExecutor() as pool:  # runs while the declarations are parsed
                     headers = {
                         flags[0]: pool.submit(
                             self.precompiled_header, f"{folder}/{flags[0]}", flags
@@ -310,26 +311,27 @@ class BuildModules(build_ext):
             trim(self.cache)
 
     def is_built(self, name):
-        """Whether the module is in its place or in the cache."""
+        """Return True if an up-to-date module is installed or in the cache."""
         return self.cached(name).exists() or self.is_in_place(name)
 
     def is_in_place(self, name):
-        """Whether the module lies where it belongs, made from what the sources are now."""
+        """Return True if the installed module was built from the current sources."""
         module = self.module(name)
         return module.exists() and bytes.fromhex(self.origins[name]) in module.read_bytes()
 
     def module(self, name):
-        """Where the module belongs."""
+        """Return the path at which a compiled module is installed."""
         return self.folder / self.get_ext_filename(name)
 
     def cached(self, name):
-        """Where the cache keeps it."""
+        """Return the path of a compiled module in the cache."""
         return self.cache / f"{name}-{self.origins[name]}.so"
 
     def precompiled_header(self, folder, optimise):
-        """A copy of HEADER beside which lies what the compiler has read in it.
+        """Copy `HEADER` to `folder`, precompile it there, and return the copy's path.
 
-        That carries the flags as well: with those of another header -O2 would do nothing.
+        A precompiled header fixes the flags too: with one built for other flags, -O2 would have no
+        effect.
         """
         os.mkdir(folder)
         header = shutil.copy(HEADER, folder)
@@ -339,7 +341,7 @@ class BuildModules(build_ext):
         return header
 
     def compile_all(self, extensions):
-        """Share the work among a process per core, and with every other build that is under way."""
+        """Compile with one process per core, sharing the work with concurrent builds."""
         fork = multiprocessing.get_context("fork")
         cores = int(self.parallel or len(os.sched_getaffinity(0)))
         workers = [fork.Process(target=self.compile_some, args=[extensions]) for _ in range(cores)]
@@ -349,13 +351,13 @@ class BuildModules(build_ext):
             while running := [worker for worker in workers if worker.exitcode is None]:
                 connection.wait([worker.sentinel for worker in running])
                 if any(worker.exitcode for worker in workers):
-                    raise SystemExit(1)  # it has said why
+                    raise SystemExit(1)  # the child has printed the error
         finally:
             for worker in workers:
                 worker.terminate()
 
     def compile_some(self, extensions):
-        """Compile each module that no other process is at; then wait for those that one was at."""
+        """Compile each module that no other process has locked, then wait for the locked ones."""
         with (self.cache / "lock").open("a") as file:
             for flags in (fcntl.LOCK_EX | fcntl.LOCK_NB, fcntl.LOCK_EX):
                 for ext in extensions:
@@ -367,7 +369,7 @@ class BuildModules(build_ext):
                         fcntl.lockf(file, fcntl.LOCK_UN, 1, byte)
 
     def compile_one(self, ext):
-        """Translate a module to C, compile that, and keep it in the cache."""
+        """Translate a module to C, compile it, and store the result in the cache."""
         (source,) = ext.sources
         translated = Path(self.build_temp, source).with_suffix(".c")
         translated.parent.mkdir(parents=True, exist_ok=True)
@@ -388,20 +390,20 @@ class BuildModules(build_ext):
 
 
 def version():
-    """That of the commit; of what was packed without its history, what the package says."""
+    """Return the version from git or, in a source distribution, from PKG-INFO."""
     about = Path("PKG-INFO")
     packed = re.findall(r"(?m)^Version: (.*)", about.read_text()) if about.exists() else []
     return version_of(Path()) or next(iter(packed), f"{NEXT}.dev0")
 
 
 class BuildPy(build_py):
-    """Builds packages with what `workers/settings/sections.py` looks for in workers/conf."""
+    """A build_py command that also copies the sample configuration to workers/conf."""
 
     def run(self):
         if self.editable_mode:
             super().run()
             return
-        for package in PACKAGES:  # an earlier build left modules that have moved since
+        for package in PACKAGES:  # remove stale modules left by an earlier build
             shutil.rmtree(Path(self.build_lib, package), ignore_errors=True)
         super().run()
         for source, target in self._shipped():

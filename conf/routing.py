@@ -1,8 +1,8 @@
-"""The default policy: OpenSIPS' default script, step by step.
+"""The default routing policy, which follows OpenSIPS' default script step by step.
 
-`on_request` sees every new request once: retransmissions, CANCEL, ACK and responses are the
-core's business. What it does not decide, the core does by RFC 3261 §16. Change it, or copy it and
-name your copy in `[routing] script`.
+`on_request` is called once for each new request. The core handles retransmissions, CANCEL, ACK and
+responses, and follows RFC 3261 §16 for anything the policy does not decide. Edit this file, or copy
+it and set `[routing] script` to your copy.
 """
 
 from proxy.routing.request import Request
@@ -11,46 +11,46 @@ FROM_ANYBODY = ("INVITE", "MESSAGE", "OPTIONS", "PUBLISH", "SUBSCRIBE")
 
 
 async def on_request(request: Request) -> None:
-    """Decide what becomes of a new request."""
+    """Route a new SIP request."""
     method = request.method
-    # What may travel no further is for ourselves or for nobody.
+    # Max-Forwards is exhausted: accept the request only if it ends at this server.
     if request.last_hop and not (method in ("REGISTER", "OPTIONS") and request.is_for_us):
         request.reply(483, "Too Many Hops")
         return
 
-    # Lamps that show who is in a call, with [dialog].
+    # BLF subscriptions (requires [dialog]).
     if method == "SUBSCRIBE" and await request.watch():
         return
 
-    # Later requests of a dialog go along its route if it is ours, through NATs as well.
+    # Forward in-dialog requests that carry our Record-Route, with NAT traversal.
     if request.in_dialog:
         if not request.came_by_our_route:
             if not request.take_report():
                 request.reply(404, "Not here")
         elif method == "REFER" and not request.other_side.takes("REFER"):
-            if call := await request.transfer():  # by us, in the place of a carrier
+            if call := await request.transfer():  # the other party cannot handle REFER
                 await on_request(call)
         else:
             request.relay()
         return
 
-    # Somebody else's calls are none of our business.
+    # Do not act as an open relay: the caller or the callee must be local.
     for_us = method == "REGISTER" or request.is_for_us
     if not for_us and not request.is_from_us:
         request.reply(403, "Relay Forbidden")
         return
 
-    # A new request must not bring a route of its own, except to ourselves (outbound proxy).
+    # Reject preloaded routes, except a Route to this server (outbound proxy).
     if request.has_route:
         request.reply(403, "Preload Route denied")
         return
 
-    # A keep-alive of a phone, a trunk or a monitor.
+    # OPTIONS ping from a phone, a trunk or a monitoring system.
     if method == "OPTIONS" and for_us and not request.uri.user:
         request.reply(200)
         return
 
-    # With [auth], our own users show who they are; those who do not have got their answer.
+    # With [auth], local users must authenticate. On failure, a response has already been sent.
     if request.must_authenticate and await request.authorize() is None:
         return
 
@@ -58,13 +58,13 @@ async def on_request(request: Request) -> None:
         request.save()
         return
 
-    # Who calls is for us to say, or for those in the table `address`, whom we trust.
+    # Accept identity headers only from trusted sources in the `address` table.
     if request.has_identity and request.source_group < 0:
         request.remove_identity()
 
     if method != "MESSAGE":
         request.record_route()
-    if not for_us:  # from one of our users to the rest of the world
+    if not for_us:  # from a local user to another domain
         request.add_header(b"P-hint", b"outbound")
         request.relay()
         return
@@ -73,8 +73,9 @@ async def on_request(request: Request) -> None:
 
 
 def bring_to_phones(request: Request) -> None:
-    """A request for one of our users."""
-    # Only colleagues, and those in `address`, may let a phone restart, call or answer by itself.
+    """Route a request to the contacts of a local user."""
+    # Only users of the same domain and sources in the `address` table may make a phone reboot,
+    # place a call or auto-answer.
     if not request.is_from_colleague and request.source_group < 0:
         if request.method not in FROM_ANYBODY:
             request.reply(403, f"{request.method.title()} Forbidden")
@@ -84,27 +85,27 @@ def bring_to_phones(request: Request) -> None:
     if request.method != "INVITE" and is_seen_to(request):
         return
 
-    if not request.uri.user:  # somebody forgot to dial a number
+    if not request.uri.user:  # the Request-URI has no user part
         request.reply(484, "Address Incomplete")
         return
 
     targets = request.lookup()
     if targets:
         request.relay(targets)
-    elif request.is_registered:  # a phone whose connection has ended may come back
+    elif request.is_registered:  # registered, but the connection is down
         request.reply(480)
     else:
         request.reply(404, "Not Found")
 
 
 def is_seen_to(request: Request) -> bool:
-    """What is neither a call nor a message."""
+    """Handle PUBLISH, SUBSCRIBE and REFER; return False for any other method."""
     if request.method in ("PUBLISH", "SUBSCRIBE"):
-        if not request.take_report():  # of how a call sounded
-            request.reply(489)  # no other events are served here
+        if not request.take_report():  # call quality report
+            request.reply(489)  # no other event package is supported
         return True
 
-    if request.method == "REFER":  # one phone is to call, not each
+    if request.method == "REFER":  # do not fork: only one phone should place the call
         request.relay(request.lookup()[:1])
         return True
     return False

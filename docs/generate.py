@@ -1,8 +1,8 @@
-"""Writes what the manual takes from the program, and conf/sipherd.toml.
+"""Generate conf/sipherd.toml and the parts of the manual that come from the code.
 
-    python docs/generate.py [--check]
+Usage: `python docs/generate.py [--check]`
 
-With --check nothing is written; exit status 1 if a file on disk differs.
+With --check, nothing is written and the exit status is 1 if a file is out of date.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from pathlib import Path
 import tables
 
 ROOT = Path(__file__).resolve().parent.parent
-# What stands between `<!-- NAME: written by docs/generate.py -->` and `<!-- end -->` in a page.
+# Generators of the text between `<!-- NAME: written by docs/generate.py -->` and `<!-- end -->`.
 PARTS: dict[str, Callable[[], str]] = {
     "words": tables.words,
 }
@@ -28,7 +28,7 @@ MARKED = re.compile(
 
 
 def files() -> dict[Path, str]:
-    """Each file with generated text, as it should be."""
+    """Return the expected content of every file that contains generated text."""
     found = {ROOT / name: write() for name, write in WHOLE.items()}
     used = set()
     for page in sorted((ROOT / "docs").glob("*.md")):
@@ -42,7 +42,7 @@ def files() -> dict[Path, str]:
 
 
 def main() -> int:
-    """Write the files, or name those that are out of date."""
+    """Write the generated files or, with --check, list those that are out of date."""
     stale = [path for path, text in files().items() if path.read_text() != text]
     if "--check" not in sys.argv[1:]:
         for path, text in files().items():

@@ -1,4 +1,4 @@
-"""conf/sipherd.toml from the declarations of settings, and the words of other servers."""
+"""Generators for conf/sipherd.toml and the OpenSIPS/Kamailio equivalence tables."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from workers.settings.value_types import Section
 
 COLUMNS = 100
 RELOADED = "↻"
-# What the file in conf/ says instead of the default: it is tried on one machine, from the sources.
+# Values in conf/sipherd.toml that differ from the defaults, to suit a local run from source.
 SHIPPED = {
     ("node", "domains"): ["127.0.0.1", "localhost"],
     ("node", "runtime_dir"): "../var",
@@ -42,7 +42,7 @@ NAMED = {"gateways": GatewaySetSettings, "tables": TableSettings}
 
 
 def sections() -> Iterator[tuple[str, type[Section]]]:
-    """Each section of the configuration with its model; some have names below them."""
+    """Yield the name and the settings model of each configuration section."""
     for name, field in Config.model_fields.items():
         if name in NAMED:
             yield name, NAMED[name]
@@ -51,7 +51,7 @@ def sections() -> Iterator[tuple[str, type[Section]]]:
 
 
 def about(model: type[Section]) -> dict[str, str]:
-    """The text below each field of a model."""
+    """Return the docstring of each field of a settings model, by field name."""
     found: dict[str, str] = {}
     for base in reversed(model.__mro__):
         if not issubclass(base, Section) or base is Section:
@@ -66,15 +66,15 @@ def about(model: type[Section]) -> dict[str, str]:
 
 
 def summary(model: type[Section]) -> str:
-    """What a section is for."""
+    """Return the docstring of a settings model as a single line."""
     return " ".join((model.__doc__ or "").split())
 
 
-# -- what a setting takes -------------------------------------------------------------------------
+# -- accepted values ------------------------------------------------------------------------------
 
 
 def accepted(field: FieldInfo) -> str:
-    """What may be written, in the words of the manual."""
+    """Describe the values that a setting accepts, for the manual."""
     return _accepted(field.annotation, list(field.metadata))
 
 
@@ -96,7 +96,7 @@ def _accepted(kind: Any, notes: list[Any]) -> str:
 
 
 def _several(what: str, kind: Any, notes: list[Any]) -> str:
-    """What a list takes."""
+    """Describe the values that a list setting accepts."""
     if what.startswith("`"):
         return f"list of {what}"
     each = what or _accepted(kind, [])
@@ -108,7 +108,7 @@ def _several(what: str, kind: Any, notes: list[Any]) -> str:
 
 
 def _unwrapped(kind: Any, notes: list[Any]) -> tuple[Any, list[Any]]:
-    """The type itself, and all that is noted of it; None does not count."""
+    """Strip Annotated and Optional from a type; return the bare type and its metadata."""
     while True:
         choices = [each for each in get_args(kind) if each is not type(None)]
         if get_origin(kind) is Annotated:
@@ -122,7 +122,7 @@ def _unwrapped(kind: Any, notes: list[Any]) -> tuple[Any, list[Any]]:
 
 
 def default_of(field: FieldInfo) -> Any:
-    """The default as TOML and JSON know it; None where there is none."""
+    """Return a field's default as a JSON/TOML value, or None if there is no default."""
     value = field.get_default() if field.default is not PydanticUndefined else None
     return None if value is None else json.loads(json.dumps(value, default=str))
 
@@ -131,7 +131,7 @@ def default_of(field: FieldInfo) -> Any:
 
 
 def shipped_file() -> str:
-    """The configuration file that shows every setting."""
+    """Render conf/sipherd.toml, which lists every setting."""
     parts = [HEAD]
     for name, model in sections():
         parts.append(EXAMPLES[name]() if name in EXAMPLES else shipped_section(name, model))
@@ -139,7 +139,7 @@ def shipped_file() -> str:
 
 
 def gateways() -> str:
-    """A set of gateways, as there may be many: all of it is an example."""
+    """Render a commented-out example of a `[gateways.NAME]` section."""
     lines = [
         *comment(summary(GatewaySetSettings)),
         "# [gateways.carriers]",
@@ -153,13 +153,13 @@ def gateways() -> str:
 
 
 def script_tables() -> str:
-    """A table of the policy, which is an example as well."""
+    """Render a commented-out example of a `[tables.NAME]` section."""
     lines = [*comment(summary(TableSettings)), "# [tables.abroad]"]
     return commented([*lines, *setting_lines("", TableSettings)])
 
 
 def commented(lines: list[str]) -> str:
-    """Lines of which none is a setting."""
+    """Join the lines, commenting out each one that is not yet a comment."""
     return "\n".join(line if line.startswith("#") else f"# {line}" for line in lines) + "\n"
 
 
@@ -167,13 +167,13 @@ EXAMPLES = {"gateways": gateways, "tables": script_tables}
 
 
 def shipped_section(section: str, model: type[Section]) -> str:
-    """One section with each setting below its text."""
+    """Render one configuration section with all its settings."""
     lines = [*comment(summary(model)), f"[{section}]", *setting_lines(section, model)]
     return "\n".join(lines) + "\n"
 
 
 def setting_lines(section: str, model: type[Section]) -> Iterator[str]:
-    """Each setting below its text."""
+    """Yield the TOML lines of each setting: description, examples and default."""
     texts = about(model)
     for name, field in model.model_fields.items():
         assert name in texts, f"{model.__name__}.{name} says nothing below it"
@@ -187,24 +187,24 @@ def setting_lines(section: str, model: type[Section]) -> Iterator[str]:
 
 
 def hint(field: FieldInfo) -> str:
-    """What a number or a word may be; anything else shows itself."""
+    """Return a setting's numeric range or choices in parentheses; "" for other types."""
     words = accepted(field).replace("`", "")
     return f" ({words})" if words[0].isdigit() or words[0] == '"' else ""
 
 
 def comment(text: str) -> list[str]:
-    """Text as comment lines."""
+    """Wrap text into TOML comment lines."""
     marks = {"initial_indent": "# ", "subsequent_indent": "# "}
     return textwrap.wrap(text, COLUMNS, break_long_words=False, break_on_hyphens=False, **marks)
 
 
 def name(key: object) -> str:
-    """A key, in quotes where TOML wants them."""
+    """Format a TOML key, quoting it if necessary."""
     return str(key) if re.fullmatch(r"[\w-]+", str(key), re.ASCII) else f'"{key}"'
 
 
 def toml(value: Any) -> str:
-    """A value as people write it."""
+    """Format a value as readable TOML."""
     if isinstance(value, dict) and value:
         return "{ " + ", ".join(f"{name(k)} = {toml(v)}" for k, v in value.items()) + " }"
     if isinstance(value, (list, tuple)):
@@ -214,10 +214,10 @@ def toml(value: Any) -> str:
     return json.dumps(value, ensure_ascii=False)
 
 
-# -- words of other servers ---------------------------------------------------------------------
+# -- OpenSIPS and Kamailio equivalents ----------------------------------------------------------
 
 
-# What nearly every script has; convert.txt tells of all others, line by line.
+# Names that most scripts use. convert.txt reports on all others, line by line.
 COMMON = {
     "Settings": """listen socket alias children udp_workers *.db_url usrloc.db_mode
         registrar.max_expires tm.fr_inv_timeout tm.fr_inv_timer
@@ -236,7 +236,7 @@ COMMON = {
 
 
 def words() -> str:
-    """What sipherd has for the common words of OpenSIPS and Kamailio, as the converter goes by."""
+    """Render tables of the converter's equivalents for common OpenSIPS/Kamailio names."""
     out = []
     for title, known in (
         ("Settings", vocabulary.SET),
@@ -253,6 +253,6 @@ def words() -> str:
 
 
 def _as_cell(text: str) -> str:
-    """Code as code, and words as words."""
+    """Format a Markdown table cell, adding backticks if the text looks like code."""
     is_code = "`" not in text and re.match(r"\[\w|(?:await |def )?\w+[.(]|b?\"", text)
     return f"`{text}`" if is_code else text

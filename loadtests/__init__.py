@@ -1,1 +1,1 @@
-"""Load, endurance and comparison runs: black boxes around a running server."""
+"""Black-box load, soak and comparison tests against a running server."""

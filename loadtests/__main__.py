@@ -9,7 +9,7 @@ HERE = Path(__file__).parent
 
 
 def about(path: Path) -> str:
-    """The first line of what a module says of itself."""
+    """Return the first line of a module's docstring."""
     return (ast.get_docstring(ast.parse(path.read_text())) or "").partition("\n")[0]
 
 

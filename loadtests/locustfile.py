@@ -1,8 +1,8 @@
-"""Telephones for locust: the scenarios are classes, name one to have it alone.
+"""Simulated phones for Locust. Each scenario is a class; name one to run only that.
 
     locust -f loadtests/locustfile.py --headless -u 500 -r 100 -t 60s [--picture run.png] [CLASS]
 
-Against a server started by `./run`, or any other: `--host sip://192.0.2.10:5060`.
+The target is a server started by `./run`, or any other with `--host sip://192.0.2.10:5060`.
 """
 
 from __future__ import annotations
@@ -25,12 +25,12 @@ from loadtests.results.picture import Course, draw
 
 WAVE_S = 15.0
 SHORT_S = 60
-PATIENCE_S = 3.0  # with one of two servers
+PATIENCE_S = 3.0  # response timeout before failing over to the other server
 TURNS = 4
 
 
 class SteadyRegistrar(SipUser):
-    """An ordinary day: refreshes, keep-alives, now and then a restart."""
+    """A phone with normal traffic: registration refreshes, keepalives, occasional restarts."""
 
     weight = 3
     wait_time = between(2, 6)
@@ -49,7 +49,7 @@ class SteadyRegistrar(SipUser):
 
 
 class MorningStorm(SipUser):
-    """Power is back: every few seconds all of them start at once, from new ports."""
+    """A phone in a registration storm: all restart at once every few seconds, on new ports."""
 
     weight = 1
     wait_time = constant(0)
@@ -60,11 +60,11 @@ class MorningStorm(SipUser):
         await asyncio.sleep(WAVE_S - time.time() % WAVE_S + random.uniform(0, 0.2))
         await self.move()
         self.phone.restart()
-        await self.register("storm", SHORT_S)  # the contacts of earlier ports run out soon
+        await self.register("storm", SHORT_S)  # so that bindings for earlier ports expire soon
 
 
 class CallMix(SipUser):
-    """They call each other: answered, busy, given up, with a re-INVITE."""
+    """A phone that calls the others: answered, busy, cancelled and re-INVITE scenarios."""
 
     weight = 2
     wait_time = between(1, 5)
@@ -75,7 +75,7 @@ class CallMix(SipUser):
 
     @lived
     async def with_somebody(self, call: Callable[..., Coroutine[Any, Any, None]], *how: object):
-        """Call another one of them, if there is any, to the end even if locust stops this one."""
+        """Call a random other phone, if any, and finish the call even if Locust stops this user."""
         if others := [user for user in self.listed if user != self.name]:
             await asyncio.shield(call(random.choice(others), *how))
 
@@ -98,7 +98,7 @@ class CallMix(SipUser):
 
 
 class FailoverPair(SipUser):
-    """It knows two servers, and turns to the other when one is silent (RFC 3263 §4.3)."""
+    """A phone with two servers that fails over when one does not respond (RFC 3263 §4.3)."""
 
     weight = 1
     wait_time = between(1, 3)

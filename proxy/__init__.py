@@ -1,1 +1,1 @@
-"""The SIP server as pure logic: what it decides, nothing it does to the operating system."""
+"""The SIP server's decision logic, without I/O or other operating system calls."""

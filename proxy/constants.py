@@ -1,4 +1,4 @@
-"""Words of RFC 3261 and its extensions that several layers use."""
+"""Constants from RFC 3261 and its extensions that several layers share."""
 
 from __future__ import annotations
 
@@ -9,14 +9,14 @@ SIPS_PORT: Final = 5061
 
 
 class Transport(NamedTuple):
-    """How messages travel (RFC 3263 §4, RFC 7118 §5 and 8)."""
+    """A SIP transport with its default port and DNS names (RFC 3263 §4, RFC 7118 §5, §8)."""
 
-    name: bytes  # as URIs write it; Via in capitals
-    port: int  # where nothing says another
-    service: bytes  # of its NAPTR records
-    prefix: bytes  # before a domain, to ask for SRV
-    is_secure: bool = False  # a certificate bears the name that was called
-    is_web: bool = False  # browsers call by it, and nobody calls them
+    name: bytes  # lower case as in URIs; Via uses upper case
+    port: int  # default port
+    service: bytes  # NAPTR service field
+    prefix: bytes  # prefix of the SRV query name
+    is_secure: bool = False  # TLS: the certificate must match the target host
+    is_web: bool = False  # WebSocket: inbound connections only
 
 
 WAYS: Final = (
@@ -27,20 +27,22 @@ WAYS: Final = (
     Transport(b"wss", 443, b"SIPS+D2W", b"_sips._ws.", is_secure=True, is_web=True),
 )
 TRANSPORTS: Final = tuple(each.name for each in WAYS)
-UDP, TCP, TLS, WS, WSS = range(len(WAYS))  # what travels with an address
+UDP, TCP, TLS, WS, WSS = range(len(WAYS))  # transport IDs, stored with an address
 
 FNV_OFFSET: Final = 2166136261  # FNV-1a with 32 bits, which spreads calls over workers
 FNV_PRIME: Final = 16777619
-STREAM_LISTENERS: Final = 64  # from this number on; below, the addresses of [listen] udp
-INTERNAL_LISTENER: Final = 0xFFFF  # of a message in an inbox that is not SIP
-OURSELVES: Final = 0xFFFE  # in the place of a listener: this worker has sent the request itself
-RING_TOO_MESSAGE: Final = 31  # the kind of one that a worker sends to another
-LOOK_MESSAGE: Final = 32  # the same, for a call that something is due in
+STREAM_LISTENERS: Final = 64  # first stream listener ID; lower IDs are [listen] udp
+INTERNAL_LISTENER: Final = 0xFFFF  # listener ID of a non-SIP message in an inbox
+OURSELVES: Final = 0xFFFE  # listener ID of a request that this worker generated
+RING_TOO_MESSAGE: Final = 31  # type of the worker-to-worker message for call pickup
+LOOK_MESSAGE: Final = 32  # type of the worker-to-worker message that a dialog has work due
 BRANCH_COOKIE: Final = b"z9hG4bK"  # §8.1.1.7
-BRANCH_BYTES: Final = len(BRANCH_COOKIE) + 32  # of one that we made, see routing/signing/signer.py
-OWN_TAG_BYTES: Final = 16  # of the To tag of an answer that we gave without keeping state
+# length of our own Via branch, see signing/signer.py
+BRANCH_BYTES: Final = len(BRANCH_COOKIE) + 32
+OWN_TAG_BYTES: Final = 16  # length of the To tag in our stateless responses
 
-# Without REFER: whoever reads that asks us to make the new call of a transfer, as no proxy can.
+# REFER is omitted: a UA that sees it would expect us to place the new call of a transfer, which a
+# proxy cannot do.
 ALLOW: Final = (
     b"Allow: INVITE, ACK, CANCEL, BYE, OPTIONS, UPDATE, PRACK, INFO, NOTIFY, MESSAGE, REGISTER\r\n"
 )
@@ -108,5 +110,5 @@ _PHRASES = tuple(REASONS.get(status, b"Unknown") for status in range(700))
 
 
 def reason_phrase(status: int) -> bytes:
-    """The registered reason phrase of a status code."""
+    """Return the standard reason phrase for a status code, or b"Unknown"."""
     return _PHRASES[status] if 0 <= status < 700 else b"Unknown"

@@ -1,4 +1,4 @@
-"""Everything sipherd raises on purpose. Uncompiled, so that each class exists once."""
+"""sipherd's exception classes. Not compiled, so that each class exists only once."""
 
 from __future__ import annotations
 
@@ -6,31 +6,31 @@ import enum
 
 
 class ExitStatus(enum.IntEnum):
-    """What `sipherd run` and `sipherd ctl` end with, so that scripts can tell causes apart.
+    """Exit codes of `sipherd run` and `sipherd ctl`.
 
-    0 is success, and 2 what an unknown option or a missing argument gets.
+    0 means success, and 2 means an unknown option or a missing argument.
     """
 
-    FAILED = 1  # refused, or anything that has no number of its own
+    FAILED = 1  # command rejected, or any error without its own code
     NOT_RUNNING = 3
-    NO_ANSWER = 4  # there is a server, and it is frozen or too busy
-    NOT_ALLOWED = 5  # the runtime folder is another user's
+    NO_ANSWER = 4  # the server is running but hung or too busy
+    NOT_ALLOWED = 5  # the runtime directory belongs to another user
     BAD_CONFIGURATION = 6
-    IN_USE = 7  # another server has the runtime folder
-    NO_ADDRESS = 8  # it cannot listen where the configuration says
+    IN_USE = 7  # another server is using the runtime directory
+    NO_ADDRESS = 8  # cannot bind a configured listen address
 
 
 class SipherdError(Exception):
-    """Base of every error raised on purpose; its text is a sentence for an operator."""
+    """Base class of sipherd's errors; the message is a sentence for the operator."""
 
     exit_status: ExitStatus = ExitStatus.FAILED
 
 
 class BadMessage(SipherdError):
-    """A message that RFC 3261 or a limit forbids.
+    """A SIP message that violates RFC 3261 or exceeds a limit.
 
-    `status` is what a request gets for it (400, 413, 416, 420, 483, 505, 513 ...); a response or
-    an ACK is dropped and counted under it. The text names the header or element at fault.
+    A request is rejected with `status` (400, 413, 416, 420, 483, 505, 513 ...); a response or an
+    ACK is dropped and counted under that status. The text names the offending header or element.
     """
 
     def __init__(self, reason: str, status: int = 400) -> None:
@@ -40,11 +40,11 @@ class BadMessage(SipherdError):
 
 
 class BadUri(BadMessage):
-    """A message whose URI is malformed; counted apart."""
+    """A SIP message with a malformed URI, which has its own counter."""
 
 
 class ConfigError(SipherdError):
-    """A configuration that cannot be used; `mistakes` holds one sentence each."""
+    """An invalid configuration; `mistakes` has one sentence per error."""
 
     def __init__(self, mistakes: list[str]) -> None:
         super().__init__("\n".join(mistakes))
@@ -52,56 +52,56 @@ class ConfigError(SipherdError):
 
 
 class ShmError(SipherdError):
-    """A shared file that cannot be created, attached or trusted."""
+    """A shared memory file cannot be created, attached or trusted."""
 
 
 class ShmRefused(ShmError):
-    """The system does not give a shared file now; what is in it is not at fault."""
+    """A shared memory file cannot be opened or mapped now, although it is not corrupt."""
 
 
 class TableFull(ShmError):
-    """A table has no room for a new record; what it holds is untouched."""
+    """A table has no space for a new record; its existing records are unchanged."""
 
 
 class LockTimeout(ShmError):
-    """A lock was held elsewhere for longer than a worker may wait."""
+    """Another process held a lock for longer than a worker may wait."""
 
 
 class CorruptRecord(ShmError):
-    """A location record whose payload cannot be what encode() wrote."""
+    """A stored record has a payload that cannot be decoded."""
 
 
 class ClockExhausted(SipherdError):
-    """A hybrid clock has no version left; only a broken clock or peer gets it there."""
+    """The hybrid logical clock has run out of versions, due to a broken clock or peer."""
 
 
 class BadFrame(SipherdError):
-    """A frame of the cluster's bus that is not what the protocol allows; nothing was changed."""
+    """A frame on the cluster bus violates the protocol; no state was changed."""
 
 
 class RestMissing(SipherdError):
-    """A peer has told only what changed of a record, and the record here is not the one before."""
+    """A peer sent a record delta, but the local record is not the delta's base version."""
 
 
 class SocketError(SipherdError):
-    """An address that cannot be listened on."""
+    """A listen address cannot be bound."""
 
     exit_status = ExitStatus.NO_ADDRESS
 
 
 class LocateError(SipherdError):
-    """A next hop that cannot be reached from here whatever the DNS says."""
+    """A next hop is unreachable from this server, regardless of DNS results."""
 
 
 class Dispatched(BaseException):
-    """Ends a policy here: its request begins anew in the worker that owns it, or is over already.
+    """Raised to abort a policy whose request moved to its owning worker or has ended.
 
-    Not an Exception, as a policy that catches those is not to go on.
+    It does not derive from Exception, so that `except Exception` in a policy cannot swallow it.
     """
 
 
 class Refused(BadMessage):
-    """A request a rule refuses; `headers` are the lines its answer needs beyond the usual."""
+    """A request rejected by a rule; `headers` holds extra header lines for the response."""
 
     def __init__(self, reason: str, status: int, headers: bytes = b"") -> None:
         super().__init__(reason, status)
@@ -109,4 +109,4 @@ class Refused(BadMessage):
 
 
 class ProfileUnknown(SipherdError):
-    """A profile, or a value of one, that the configuration does not know."""
+    """A dialog profile, or a profile value, that the configuration does not define."""

@@ -1,4 +1,4 @@
-"""What Cython would else put into every module, such as how arguments are read.
+"""Cython's shared utility code, such as argument parsing, that all compiled modules use.
 
-`setup.py` lets Cython write it.
+`setup.py` makes Cython generate the contents.
 """

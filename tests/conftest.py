@@ -16,17 +16,18 @@ from tests.outcome_log import OutcomeLog
 from workers.system.descriptors import allow_descriptors
 from workers.system.pure_python import PlainSources
 
-# A loaded machine is slow, not wrong.
+# No deadlines, so that tests do not fail on a loaded machine.
 settings.register_profile(
     "sipherd", deadline=None, suppress_health_check=[HealthCheck.too_slow], print_blob=True
 )
 settings.load_profile("sipherd")
-allow_descriptors()  # each worker that a test makes has a dozen files
-gc.set_threshold(50_000)  # else a tenth of the time goes into looking at what is still in use
+allow_descriptors()  # each worker that a test creates opens a dozen files
+gc.set_threshold(50_000)  # otherwise a tenth of the time is spent scanning live objects
 # pytest-timeout handles SIGALRM. A forked child must die of its own alarm, as in production.
 os.register_at_fork(after_in_child=lambda: signal.signal(signal.SIGALRM, signal.SIG_DFL))
 if authority := next(Path("/etc/ssl/certs").glob("*.pem"), None):
-    os.environ["SSL_CERT_FILE"] = str(authority)  # else each TLS client reads all of them first
+    # otherwise each TLS client first loads all CA certificates
+    os.environ["SSL_CERT_FILE"] = str(authority)
 
 
 def pytest_addoption(parser: pytest.Parser, pluginmanager: pytest.PytestPluginManager) -> None:
@@ -40,7 +41,7 @@ def pytest_addoption(parser: pytest.Parser, pluginmanager: pytest.PytestPluginMa
         "--outcomes", metavar="PREFIX", help="list tests in PREFIX.failed and PREFIX.skipped"
     )
 
-    # Before options are read: the conftest.py beside a test that is named alone imports modules.
+    # This must precede option parsing: the conftest.py next to a named test imports modules.
     if "--pure" in pluginmanager.getplugin("pytestconfig").invocation_params.args:
         sys.meta_path.insert(0, PlainSources())
 
@@ -52,7 +53,7 @@ def pytest_configure(config: pytest.Config) -> None:
 
 @pytest.fixture(scope="module", autouse=True)
 def _without_litter() -> Iterator[None]:
-    """Free what tests leave in cycles, descriptors above all; never look at what stays again."""
+    """Collect cyclic garbage, especially descriptors, per module, and freeze what survives."""
     gc.collect()
     gc.freeze()
     yield

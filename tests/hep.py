@@ -1,4 +1,4 @@
-"""HEP 3 as a collector reads it: by length fields alone, strict about the size of each value."""
+"""A strict HEP 3 parser and collector for tests, which checks the size of each chunk."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ SIZES = {1: 1, 2: 1, 3: 4, 4: 4, 5: 16, 6: 16, 7: 2, 8: 2, 9: 4, 10: 4, 11: 1, 1
 
 @dataclass(frozen=True)
 class Copy:
-    """A message with what is said of it."""
+    """A captured SIP message with its HEP metadata."""
 
     way: str  # "127.0.0.1:5060 -> 127.0.0.1:5062"
     protocol: int
@@ -23,12 +23,12 @@ class Copy:
 
     @property
     def line(self) -> str:
-        """The first line."""
+        """The message's start line."""
         return self.message.partition(b"\r\n")[0].decode()
 
 
 def split(stream: bytes) -> tuple[list[bytes], bytes]:
-    """The packets that are whole, and the rest."""
+    """Split a byte stream into complete HEP packets and the remainder."""
     found = []
     while len(stream) >= 6 and len(stream) >= (length := int.from_bytes(stream[4:6], "big")):
         assert stream[:4] == b"HEP3"
@@ -38,7 +38,7 @@ def split(stream: bytes) -> tuple[list[bytes], bytes]:
 
 
 def read(packet: bytes) -> Copy:
-    """What a packet says; every chunk once."""
+    """Parse a HEP packet, asserting that no chunk type repeats."""
     assert packet[:4] == b"HEP3"
     assert int.from_bytes(packet[4:6], "big") == len(packet)
     chunks: dict[int, bytes] = {}
@@ -69,7 +69,7 @@ def read(packet: bytes) -> Copy:
 
 
 class Collector:
-    """One that listens, by UDP or TCP, and remembers all that comes."""
+    """A HEP collector on UDP or TCP that stores all captured messages."""
 
     def __init__(self, transport: str, patience_s: float = 30.0) -> None:
         kind = socket.SOCK_STREAM if transport == "tcp" else socket.SOCK_DGRAM
@@ -87,14 +87,16 @@ class Collector:
         self.sock.close()
 
     def answer(self) -> None:
-        """Begin to listen, as the control panel does after its question, and take one call."""
+        """Start listening, as the control panel does after its command, and accept one
+        connection.
+        """
         self.sock.listen()
         listener, (self.sock, _) = self.sock, self.sock.accept()
         self.sock.settimeout(listener.gettimeout())
         listener.close()
 
     def until(self, line: str, count: int = 1) -> list[Copy]:
-        """All copies, once so many have come whose first line begins so."""
+        """Wait for `count` messages whose start line begins with `line`; return all so far."""
         while sum(each.line.startswith(line) for each in self.copies) < count:
             try:
                 data = self.sock.recv(65_535)

@@ -1,4 +1,4 @@
-"""The sources of compiled modules, loaded beside them: both can be asked the same question."""
+"""Loads the Python sources of compiled modules alongside them, for comparison."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from workers.system.pure_python import PlainSources
 
 
 def load_pure(package: str, names: list[str]) -> dict[str, ModuleType]:
-    """The modules `package.name` run from their .py, without disturbing the compiled ones."""
+    """Import modules of a package from their .py files, leaving the compiled ones in place."""
     prefix = package + "."
     kept = {name: sys.modules.pop(name) for name in list(sys.modules) if name.startswith(prefix)}
     parent = importlib.import_module(package)

@@ -1,4 +1,4 @@
-"""What came of tests when it was recorded: in sections under `=== title`, or in a row for each."""
+"""Golden files with expected test output, as `=== title` sections or as one row per name."""
 
 from __future__ import annotations
 
@@ -8,13 +8,13 @@ import pytest
 
 
 def sections(path: Path) -> list[tuple[str, str]]:
-    """The title and the text of each."""
+    """Return the title and text of each section of a golden file."""
     parts = (each.partition("\n") for each in path.read_text().split("\n=== ")[1:])
     return [(title, text.strip("\n")) for title, _, text in parts]
 
 
 def recorded(request: pytest.FixtureRequest, path: Path, title: str, text: str, found: str) -> str:
-    """The text of a section; with --rewrite it is from now on what was found."""
+    """Return a section's expected text; with --rewrite, replace it with `found` first."""
     if not request.config.getoption("--rewrite"):
         return text
     old, new = (f"=== {title}\n{each}\n" for each in (text, found))
@@ -23,7 +23,7 @@ def recorded(request: pytest.FixtureRequest, path: Path, title: str, text: str, 
 
 
 def recorded_row(request: pytest.FixtureRequest, path: Path, name: str, found: str) -> str:
-    """What stands behind a name; with --rewrite it is from now on what was found."""
+    """Return the expected row for a name; with --rewrite, replace it with `found` first."""
     known = path.read_text().splitlines() if path.exists() else []
     rows = dict(line.split(": ", 1) for line in known)
     if request.config.getoption("--rewrite"):

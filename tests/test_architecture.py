@@ -1,7 +1,7 @@
-"""Imports run one way, and the logic stays apart from the operating system (ARCHITECTURE.md).
+"""Imports follow the layering, and SIP logic does not use the OS (ARCHITECTURE.md).
 
-Read from the sources, not from what happens to be loaded: imports and cimports, at the top of a
-module and inside functions, in .py, .pyi, .pyx and .pxd.
+The checks read the sources rather than the loaded modules. They cover imports and cimports, at
+module level and inside functions, in .py, .pyi, .pyx and .pxd files.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ import pytest
 
 ROOT = Path(__file__).resolve().parent.parent
 
-# A package imports from itself and from rows above its own, never sideways and never down.
+# A package may import only from itself and from earlier rows, not from its own row.
 LAYERS = (
     ("proxy.errors", "proxy.constants", "proxy.limits", "proxy.shared_code"),
     ("proxy.versions",),
@@ -56,13 +56,13 @@ FEATURES = (
 LARGEST_IMPORT_CYCLE = 8  # modules, counting imports that are only for type annotations
 
 # fmt: off
-# What must stay outside proxy/: a decision is a function of what it is given.
+# Not allowed in proxy/, whose decisions must depend only on their inputs.
 OPERATING_SYSTEM = {
     "asyncio", "ctypes", "datetime", "fcntl", "importlib", "logging", "mmap", "multiprocessing",
     "MySQLdb", "os", "pathlib", "random", "secrets", "select", "selectors", "shutil", "signal",
     "socket", "sqlite3", "sqlalchemy", "ssl", "subprocess", "tempfile", "threading", "time", "zmq",
 }
-# What would let a worker wait.
+# Modules that could block a worker.
 NOT_IN_THE_PACKET_PATH = {
     "asyncio", "multiprocessing", "MySQLdb", "sqlalchemy", "sqlite3", "subprocess", "threading",
     "zmq",
@@ -98,7 +98,7 @@ SUPERVISOR = (
     "workers.supervisor.process",
 )
 
-# (importing module, imported module): why it may all the same.
+# (importing module, imported module) -> reason for the exception.
 EXCEPTIONS = {
     ("proxy.storage.schema", "sqlalchemy"): (
         "tables and statements are data that SQLAlchemy turns into text; what reaches a database, "
@@ -108,14 +108,14 @@ EXCEPTIONS = {
     ("proxy.storage.statements", "proxy.dialog.rows"): "where a row of a dialog has its version",
     ("proxy.storage.statements", "proxy.registrar.rows"): "as proxy.dialog.rows",
 }
-# What the general code decides as well: tests let both answer the same messages.
+# Fast paths that duplicate the general code; tests run both on the same messages.
 SHORT_WAYS = {
     "proxy/registrar/fast_refresh.pyx",
     "proxy/features/auth/fast_digest.pyx",
     "proxy/core/fast_response.pyx",
     "proxy/sip/fast_request.pyx",
 }
-# Compiled modules that declare C functions of the system, and what for.
+# Compiled modules that declare external C functions, with the reason.
 EXTERN = {
     "proxy/shm/arena.pyx": "the one place that maps files and takes process-shared locks (R5, R7)",
     "workers/udp/datagrams.pyx": "recvmmsg and sendmmsg (R5)",
@@ -135,7 +135,7 @@ PLAIN = re.compile(r"^\s*c?import\s+([\w., ]+)", re.MULTILINE)
 
 @cache
 def sources() -> list[Path]:
-    """Every source of the product, in order."""
+    """Return all source files of the product, sorted."""
     return sorted(
         path
         for package in ("proxy", "workers")
@@ -146,20 +146,20 @@ def sources() -> list[Path]:
 
 @cache
 def module_name(path: Path) -> str:
-    """The dotted name of a source: a package for its __init__."""
+    """Return the dotted module name of a source file; `__init__` gives the package."""
     parts = path.relative_to(ROOT).with_suffix("").parts
     return ".".join(parts[:-1] if parts[-1] == "__init__" else parts)
 
 
 def imports(path: Path) -> list[str]:
-    """Every module that a source names in an import or cimport."""
+    """Return every module that a source file imports or cimports."""
     loaded, for_types = imports_in(path)
     return loaded + for_types
 
 
 @cache
 def imports_in(path: Path) -> tuple[list[str], list[str]]:
-    """What it imports when it runs, and what for its annotations alone (`if TYPE_CHECKING`)."""
+    """Return a file's runtime imports and its `if TYPE_CHECKING` imports separately."""
     text = path.read_text(encoding="utf-8")
     if path.suffix not in {".py", ".pyi"}:
         return list(cython_imports(text)), []
@@ -171,7 +171,7 @@ def imports_in(path: Path) -> tuple[list[str], list[str]]:
 
 
 def cython_imports(text: str) -> Iterator[str]:
-    """Those of a source in Cython."""
+    """Yield the imports and cimports in Cython source text."""
     for name, in_parentheses, on_the_line in FROM.findall(text):
         yield name
         for each in (in_parentheses or on_the_line).split(","):
@@ -183,7 +183,7 @@ def cython_imports(text: str) -> Iterator[str]:
 
 
 def statements(node: ast.AST) -> Iterator[ast.AST]:
-    """A node and all statements in it."""
+    """Yield an AST node and all statements nested in it."""
     yield node
     for field in ("body", "orelse", "finalbody", "handlers", "cases"):
         for each in getattr(node, field, ()):
@@ -191,7 +191,7 @@ def statements(node: ast.AST) -> Iterator[ast.AST]:
 
 
 def python_imports(tree: ast.AST, importer: str) -> Iterator[str]:
-    """The same of a Python syntax tree; "from a import b" names a.b too, which may be a module."""
+    """Yield the imports in an AST. "from a import b" also yields a.b, which may be a module."""
     for node in statements(tree):
         if isinstance(node, ast.Import):
             for alias in node.names:
@@ -205,19 +205,19 @@ def python_imports(tree: ast.AST, importer: str) -> Iterator[str]:
 
 
 def package_of(module: str) -> str | None:
-    """The row entry of LAYERS a module belongs to."""
+    """Return the entry of `LAYERS` that a module belongs to, or None."""
     return next((p for p in RANK if module == p or module.startswith(p + ".")), None)
 
 
 def is_excepted(importer: str, imported: str) -> bool:
-    """Whether EXCEPTIONS argues for an import, or for the module whose name is imported."""
+    """Return True if `EXCEPTIONS` allows an import or its parent module."""
     return any(
         importer == who and (imported == what or imported.startswith(what + "."))
         for who, what in EXCEPTIONS
     )
 
 
-def test_imports_run_one_way():
+def test_imports_follow_the_layers():
     for path in sources():
         importer = module_name(path)
         home = package_of(importer)
@@ -232,7 +232,7 @@ def test_imports_run_one_way():
             assert RANK[target] < RANK[home], f"{importer} must not import {imported}"
 
 
-def test_the_logic_knows_no_operating_system():
+def test_proxy_package_imports_no_os_modules():
     barred = OPERATING_SYSTEM | {"tests", "loadtests", "conf", "posix"}
     for path in sources():
         importer = module_name(path)
@@ -242,13 +242,13 @@ def test_the_logic_knows_no_operating_system():
 
 
 @pytest.mark.parametrize("module", PACKET_PATH)
-def test_the_packet_path_cannot_wait(module):
+def test_packet_path_imports_no_blocking_modules(module):
     for imported in imports_of_module(module):
         assert imported.partition(".")[0] not in NOT_IN_THE_PACKET_PATH, imported
 
 
 @pytest.mark.parametrize("module", SUPERVISOR)
-def test_the_supervisor_routes_nothing(module):
+def test_supervisor_imports_no_routing_or_storage(module):
     for imported in imports_of_module(module):
         for barred in NOT_IN_THE_SUPERVISOR:
             assert imported != barred, imported
@@ -267,7 +267,7 @@ PROCESSES = (
     "tracer",
     "udp",
 )
-# What starts the processes, and the command line.
+# The modules that start processes, and the command line.
 STARTERS = {
     "workers.cli",
     "workers.cli.command_line",
@@ -278,9 +278,9 @@ STARTERS = {
 
 
 def import_graph(types: bool = False) -> dict[str, set[str]]:
-    """Every module of the product with those that it loads, at whatever place in it.
+    """Return each product module with the product modules that it imports anywhere.
 
-    With `types` also those that it names for its annotations alone.
+    With `types`, imports used only for annotations are included.
     """
     graph: dict[str, set[str]] = {module_name(path): set() for path in sources()}
     for path in sources():
@@ -291,7 +291,7 @@ def import_graph(types: bool = False) -> dict[str, set[str]]:
 
 
 def circles(graph: dict[str, set[str]]) -> list[set[str]]:
-    """The groups of modules that import each other, by whatever way round."""
+    """Return the groups of modules that form import cycles."""
 
     def reached(start: str) -> set[str]:
         found, open_ends = set(), [start]
@@ -310,10 +310,10 @@ def circles(graph: dict[str, set[str]]) -> list[set[str]]:
     return [set(ring) for ring in rings]
 
 
-def test_no_modules_import_each_other():
+def test_there_are_no_import_cycles():
     graph = import_graph()
     for package in [module for module in graph if (ROOT / module.replace(".", "/")).is_dir()]:
-        graph[package] = set()  # a package loads its process when it is run
+        graph[package] = set()  # a package imports its process module only when run
     assert circles(graph) == []
     assert circles({"a": {"b"}, "b": {"c"}, "c": {"b"}}) == [{"b", "c"}]
 
@@ -364,13 +364,13 @@ def test_no_process_imports_another():
 
 
 def imports_of_module(module: str) -> list[str]:
-    """The imports of one module of the product, of whatever kind its source is."""
+    """Return the imports of one product module, from all of its source files."""
     found = [path for path in sources() if module_name(path) == module]
     assert found, f"{module} has gone: update this test"
     return [imported for path in found for imported in imports(path)]
 
 
-def test_c_functions_of_the_system_are_declared_in_few_places():
+def test_extern_c_declarations_are_only_in_listed_files():
     declaring = {
         str(path.relative_to(ROOT))
         for path in sources()
@@ -380,8 +380,8 @@ def test_c_functions_of_the_system_are_declared_in_few_places():
     assert declaring <= set(EXTERN), f"argue for {sorted(declaring - set(EXTERN))} in EXTERN"
 
 
-def test_directives_of_classes_stand_where_the_compiler_looks():
-    """In a .pxd beside a .py they are read and do nothing: they belong above `@cython.cclass`."""
+def test_class_directives_are_not_in_pxd_files():
+    """In a .pxd next to a .py they have no effect; they belong above `@cython.cclass`."""
     idle = re.compile(
         r"^\s*@cython\.(?:freelist|no_gc|no_gc_clear|internal|trashcan)\b", re.MULTILINE
     )
@@ -393,14 +393,14 @@ def test_directives_of_classes_stand_where_the_compiler_looks():
     assert not found
 
 
-def test_few_modules_are_not_python():
+def test_only_listed_modules_are_written_in_pyx():
     written = {str(path.relative_to(ROOT)) for path in sources() if path.suffix == ".pyx"}
     system = {
         "proxy/shm/arena.pyx",
         "workers/streams/socket_calls.pyx",
         "workers/udp/datagrams.pyx",
     }
-    empty = {"proxy/shared_code.pyx"}  # setup.py has Cython write it
+    empty = {"proxy/shared_code.pyx"}  # generated by Cython from setup.py
     assert written - SHORT_WAYS - system - empty == {"proxy/api/slots.pyx"}, (
         "R5: one source, in Python; where that has no word for it, no decision either"
     )
@@ -419,8 +419,8 @@ def test_every_exception_is_still_needed():
         assert (ROOT / name).exists(), name
 
 
-def test_the_rules_catch_what_they_should(tmp_path):
-    """A rule that never fires would look just like a clean tree."""
+def test_import_scanner_finds_cython_imports(tmp_path):
+    """A rule that never fires would be indistinguishable from a clean tree."""
     sample = tmp_path / "sample.pyx"
     sample.write_text(
         "cimport cython\nfrom proxy.core.proxy_core cimport (\n    ProxyCore,\n)\n"
@@ -445,14 +445,14 @@ NAMES = re.compile(r"(\w+)(?=\s*(?:,|\(|$|\[|#))", re.MULTILINE)
 
 
 def fields_of(tree: ast.AST) -> Iterator[str]:
-    """What the methods of a class store in its objects."""
+    """Yield the attributes that a class's methods assign on `self`."""
     for node in ast.walk(tree):
         if isinstance(node, ast.Attribute) and isinstance(node.ctx, ast.Store):
             yield from [node.attr] if ast.unparse(node.value) == "self" else ()
 
 
 def test_compiled_classes_declare_their_fields():
-    """Else only the compiled form raises AttributeError."""
+    """Otherwise only the compiled build raises AttributeError."""
     declared: dict[str, tuple[Path, str, set[str]]] = {}
     for path in [each for each in sources() if each.suffix == ".pxd"]:
         for name, base, body in EXTENSION.findall(path.read_text(encoding="utf-8")):

@@ -1,4 +1,4 @@
-"""The documents say what the program does: settings, commands, statistics, events, examples."""
+"""The documentation matches the program: settings, commands, statistics, events, examples."""
 
 from __future__ import annotations
 
@@ -37,10 +37,10 @@ TROUBLE = (DOCS / "trouble.md").read_text()
 POLICY = (DOCS / "policy.md").read_text()
 
 
-# -- what the program writes ----------------------------------------------------------------------
+# -- generated text -------------------------------------------------------------------------------
 
 
-def test_generated_text_is_that_of_the_program():
+def test_generated_documentation_is_up_to_date():
     script = str(DOCS / "generate.py")
     done = subprocess.run([sys.executable, script, "--check"], capture_output=True, text=True)
     assert done.returncode == 0, done.stdout + done.stderr
@@ -50,20 +50,20 @@ def test_generated_text_is_that_of_the_program():
 
 
 def sections() -> Iterator[tuple[str, type[Section]]]:
-    """Each section of the configuration with its model."""
+    """Yield the name and model of each configuration section."""
     for name, field in Config.model_fields.items():
         if isinstance(field.annotation, type) and issubclass(field.annotation, Section):
             yield name, field.annotation
 
 
-def test_snippets_of_configuration_are_right():
+def test_settings_mentioned_in_docs_exist():
     text = "\n".join(path.read_text() for path in [ROOT / "README.md", *DOCS.glob("*.md")])
     known = {section: set(model.model_fields) for section, model in sections()}
     for section, key in re.findall(r"`\[(\w+)\] (\w+)`", text):
         assert key in known[section], f"[{section}] {key}"
 
 
-def test_the_pages_that_settings_name_exist():
+def test_doc_links_in_sample_configuration_exist():
     text = (ROOT / "conf" / "sipherd.toml").read_text().replace("\n# ", " ")
     named = re.findall(r"(docs/\w+\.md)(?:#([\w-]+))?", text)
     assert len(named) > 10
@@ -72,10 +72,10 @@ def test_the_pages_that_settings_name_exist():
 
 
 def blocks() -> list[tuple[str, str]]:
-    """Each page's code, one paragraph after the other."""
+    """Return (page, text) for each non-Python code block in the documentation."""
     found = []
     for path in sorted(DOCS.glob("*.md")):
-        if path.stem == "provider":  # tests/process/test_provider.py follows it as a whole
+        if path.stem == "provider":  # covered by tests/process/test_provider.py
             continue
         text = re.sub(r"^```python\n.*?^```", "", path.read_text(), flags=re.MULTILINE | re.DOTALL)
         fenced = re.findall(r"^```\w*\n(.*?)^```", text, re.MULTILINE | re.DOTALL)
@@ -89,7 +89,7 @@ SNIPPETS = [(page, each) for page, each in blocks() if re.search(r"\brequest\.\w
 
 
 @pytest.mark.parametrize(("page", "text"), SETTINGS)
-def test_every_example_of_settings_is_right(page, text, tmp_path):
+def test_every_settings_example_is_valid(page, text, tmp_path):
     certificate(tmp_path, "sip.example.com", stem="tls")
     for key in ("AuthKey_ABC123DEFG.p8", "service-account.json"):
         (tmp_path / key).touch()
@@ -101,8 +101,8 @@ def test_every_example_of_settings_is_right(page, text, tmp_path):
 @pytest.mark.parametrize(
     ("page", "text"), [each for each in SNIPPETS if "PolicyKit" not in each[1]]
 )
-def test_every_piece_of_a_policy_runs(page, text, tmp_path):
-    """Within a whole script, for a call to a number that a gateway takes."""
+def test_every_policy_snippet_runs(page, text, tmp_path):
+    """Each snippet is wrapped in a full script and run for a call to a gateway number."""
     script = tmp_path / "routing.py"
     script.write_text(
         "async def on_request(request):\n    account = user = b'alice'\n"
@@ -135,7 +135,7 @@ def test_every_exit_status_is_documented():
         assert re.search(rf"^\| {code.value} \|.*\b{words}\b", OPERATE, re.MULTILINE), code
 
 
-def test_the_statistics_that_documents_name_exist():
+def test_statistics_mentioned_in_docs_exist():
     for path in [ROOT / "SECURITY.md", ROOT / "README.md", *DOCS.glob("*.md")]:
         for name in re.findall(
             r"`((?:core|sl|tm|usrloc|registrar|sipherd):\w[\w-]*)`", path.read_text()
@@ -143,7 +143,7 @@ def test_the_statistics_that_documents_name_exist():
             assert name in counters.NAMES or name in DERIVED, f"{path.name}: {name}"
 
 
-def test_the_events_that_are_explained_exist():
+def test_log_events_in_troubleshooting_guide_exist():
     explained = re.findall(r"^- (`.*?`): ", TROUBLE, re.MULTILINE)
     named = {event for line in explained for event in re.findall(r"`(.*?)`", line)}
     assert len(named) > 10
@@ -152,7 +152,7 @@ def test_the_events_that_are_explained_exist():
     assert not [event for event in named if f'"{event}"' not in code]
 
 
-def test_the_rules_that_the_code_refers_to_exist():
+def test_rules_cited_in_code_exist_in_architecture():
     written = set(re.findall(r"^\*\*(R\d+) ", (ROOT / "ARCHITECTURE.md").read_text(), re.MULTILINE))
     sources = [path for name in ("proxy", "workers") for path in ROOT.glob(f"{name}/**/*.py*")]
     texts = [path.read_text() for path in sources if path.suffix in {".py", ".pyx", ".pxd"}]
@@ -165,7 +165,7 @@ def test_the_rules_that_the_code_refers_to_exist():
 
 
 def policy_api() -> Iterator[str]:
-    """What a policy may use of a server and a request: the public members of their classes."""
+    """Yield the policy API: the public members of `Request` and `Server`."""
     for module, name in (
         ("proxy/api/request.py", "Request"),
         ("proxy/api/server.py", "Server"),
@@ -177,7 +177,7 @@ def policy_api() -> Iterator[str]:
 
 
 def public_members(body: list[ast.stmt]) -> Iterator[str]:
-    """The names of the functions that are for others."""
+    """Yield the names of the public functions in a class body."""
     for member in body:
         if isinstance(member, ast.FunctionDef) and not member.name.startswith("_"):
             yield member.name
@@ -194,7 +194,7 @@ KIT_EXAMPLE = re.findall(r"^```py\n(.*?)^```", POLICY, re.MULTILINE | re.DOTALL)
 
 
 class Office:
-    """Two registered phones on a proxy that runs an example."""
+    """Two phones and a proxy that runs an example from policy.md."""
 
     def __init__(self, folder: Path, example: int) -> None:
         script = folder / "routing.py"
@@ -204,18 +204,18 @@ class Office:
         self.bob = Telephone("bob", address("192.0.2.2:5060"))
 
     def register(self) -> None:
-        """Both phones register."""
+        """Register both phones."""
         for phone in (self.alice, self.bob):
             assert self.send(phone, phone.register()) == [f"{phone.at.hostport.decode()} 200"]
 
     def call(self, user: str, **options: str) -> list[str]:
-        """Alice calls."""
+        """Send an INVITE from Alice and return a summary of what the proxy sent."""
         return self.send(
             self.alice, self.alice.request("INVITE", f"sip:{user}@example.com", **options)
         )
 
     def send(self, phone: Telephone, data: bytes) -> list[str]:
-        """A datagram of a phone; what the proxy sent: address, then status or request line."""
+        """Deliver a phone's datagram and return "address start-line" for each message sent."""
         sent = self.world.deliver(data, phone.at)
         if phone is not self.bob:
             self.bob.received += [one.message for one in sent if one.to == self.bob.at]
@@ -223,7 +223,7 @@ class Office:
 
 
 def line_of(message: Message) -> str:
-    """Method and Request-URI, or the status."""
+    """Return a request's method and Request-URI, or a response's status."""
     if message.is_request:
         return f"{message.method} {message.request_uri.decode()}"
     return str(message.status)
@@ -236,7 +236,7 @@ def test_examples_load(example, tmp_path):
     load_policy(script)
 
 
-def test_the_voicemail_example(tmp_path):
+def test_voicemail_example_forwards_busy_and_unknown_users(tmp_path):
     office = Office(tmp_path, VOICEMAIL)
     office.register()
     assert office.call("bob") == [
@@ -249,7 +249,7 @@ def test_the_voicemail_example(tmp_path):
     assert office.call("nobody")[1:] == ["192.0.2.20:5060 INVITE sip:voicemail@192.0.2.20:5060"]
 
 
-def test_a_caller_who_hangs_up_gets_no_voicemail(tmp_path):
+def test_cancelled_call_does_not_go_to_voicemail(tmp_path):
     office = Office(tmp_path, VOICEMAIL)
     office.register()
     office.call("bob")
@@ -260,7 +260,7 @@ def test_a_caller_who_hangs_up_gets_no_voicemail(tmp_path):
     assert not [line for line in ended if "voicemail" in line]
 
 
-def test_the_smallest_example(tmp_path):
+def test_minimal_example_routes_calls(tmp_path):
     office = Office(tmp_path, SMALLEST)
     office.register()
     assert office.call("bob")[1:] == ["192.0.2.2:5060 INVITE sip:bob@192.0.2.2:5060"]
@@ -277,7 +277,7 @@ def texts(sent: list[Sent]) -> list[str]:
     return [str(one) for one in sent]
 
 
-def test_the_example_of_headers(tmp_path):
+def test_header_example_rewrites_headers(tmp_path):
     kit = kit_of(tmp_path, HEADERS)
     headers = {"User-Agent": "x", "P-Asserted-Identity": "<sip:me@example.com>"}
     _, invite = kit.request("INVITE", "sip:0301234@example.com", headers=headers, password="secret")
@@ -291,7 +291,7 @@ def test_the_example_of_headers(tmp_path):
     assert (up.header("From") or "").startswith("<sip:alice@example.com>")
 
 
-def test_the_example_of_the_web(tmp_path):
+def test_http_example_routes_by_lookup_result(tmp_path):
     kit = kit_of(tmp_path, WEB)
     url = "http://192.0.2.80/route?number=4930"
     kit.web.answers[url + "1"] = (200, b'{"gateway": "192.0.2.77:5060"}')
@@ -306,7 +306,7 @@ def test_the_example_of_the_web(tmp_path):
     assert kit.log == []
 
 
-def test_the_example_of_a_test(tmp_path, monkeypatch):
+def test_policy_kit_example_passes(tmp_path, monkeypatch):
     (tmp_path / "routing.py").write_text(EXAMPLES[VOICEMAIL])
     monkeypatch.chdir(tmp_path)
     found: dict[str, object] = {"__name__": "test_routing"}

@@ -1,4 +1,4 @@
-"""An installed sipherd finds what is shipped with it, far from its sources."""
+"""Packaging and build: an installed sipherd finds its shipped files without the sources."""
 
 from __future__ import annotations
 
@@ -33,14 +33,14 @@ pytestmark = pytest.mark.compiled
 
 
 def shipped(folder: Path) -> set[Path]:
-    """The examples in a folder."""
+    """Return the relative paths of the example files in a directory."""
     files = [*folder.rglob("*.py"), *folder.rglob("*.toml")]
     return {path.relative_to(folder) for path in files}
 
 
 @pytest.fixture(scope="module")
 def installed(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A folder with what a wheel holds; its extensions are those that are built already."""
+    """A directory with the contents of a wheel, reusing the already built extensions."""
     folder = tmp_path_factory.mktemp("installed")
     build = ["setup.py", "-q", "build_py", "--build-lib", str(folder / "lib")]
     subprocess.run([sys.executable, *build], cwd=ROOT, check=True, capture_output=True)
@@ -49,7 +49,7 @@ def installed(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return folder
 
 
-def test_what_is_installed_checks_an_empty_configuration(installed):
+def test_installed_package_works_with_empty_configuration(installed):
     (installed / "s.toml").write_text("")
     found = run(installed, "-m", "workers", "check", "-c", "s.toml")
     assert (found.returncode, found.stdout, found.stderr) == (0, "s.toml: no mistakes.\n", "")
@@ -69,7 +69,7 @@ def test_what_is_installed_checks_an_empty_configuration(installed):
     assert run(installed, "-c", kit + played).stdout == "[192.0.2.1:5060 200 OK]\n"
 
 
-def test_without_the_shipped_policy_there_is_a_sentence(installed):
+def test_missing_default_policy_gives_clear_error(installed):
     (installed / "s.toml").write_text("")
     script = installed / "lib/workers/conf/routing.py"
     away = script.rename(installed / "routing.py")
@@ -84,9 +84,9 @@ def test_without_the_shipped_policy_there_is_a_sentence(installed):
 
 @pytest.fixture(scope="module")
 def clone(tmp_path_factory: pytest.TempPathFactory) -> Callable[[str], Path]:
-    """Makes a small tree that is built as the whole is, and notes each call of the C compiler.
+    """A factory of small source trees built like the real one, logging compiler calls.
 
-    All have one cache, so what one has compiled the next ones only put into place.
+    They share one cache, so a module compiled for one tree is only copied for the next.
     """
     place = tmp_path_factory.mktemp("clones")
     compiler = place / "cc"
@@ -115,7 +115,7 @@ def clone(tmp_path_factory: pytest.TempPathFactory) -> Callable[[str], Path]:
 
 
 def build(folder: Path) -> list[str]:
-    """Compile what is missing in place; the names of what had to be compiled."""
+    """Build in place and return the names of the modules that had to be compiled."""
     calls = folder.parent / "calls"
     calls.write_text("")
     subprocess.run(
@@ -137,7 +137,7 @@ def test_a_module_is_compiled_once_for_all_clones(clone):
     assert build(second) == ["digits", "numbers"]
 
 
-def test_a_build_puts_all_modules_into_place_or_none(clone):
+def test_failed_build_installs_no_module(clone):
     folder = clone("broken")
     source = folder / "proxy/numbers.pyx"
     text = source.read_text()
@@ -150,7 +150,7 @@ def test_a_build_puts_all_modules_into_place_or_none(clone):
     assert len(list(folder.rglob("proxy/*.so"))) == 3
 
 
-def test_what_changes_while_it_is_compiled_is_not_kept(clone):
+def test_source_changed_during_build_is_not_cached(clone):
     folder = clone("changing")
     compiler = folder.parent / "cc"
     said = compiler.read_text()
@@ -163,7 +163,7 @@ def test_what_changes_while_it_is_compiled_is_not_kept(clone):
     assert build(folder) == ["numbers"]
 
 
-def test_what_is_no_longer_compiled_hides_no_source(clone):
+def test_stale_extension_does_not_shadow_source(clone):
     folder = clone("moving")
     build(folder)
     (folder / "proxy/numbers.pyx").rename(folder / "proxy/moved.pyx")
@@ -172,7 +172,7 @@ def test_what_is_no_longer_compiled_hides_no_source(clone):
     assert run(folder, "-c", "from proxy.numbers import ten; print(ten)").stdout == "ten\n"
 
 
-def test_each_commit_has_a_version_of_its_own(tmp_path, monkeypatch):
+def test_each_commit_has_its_own_version(tmp_path, monkeypatch):
     git = ["git", "-c", "user.name=x", "-c", "user.email=x", "-C", str(tmp_path)]
 
     def commit() -> str:
@@ -192,5 +192,5 @@ def test_each_commit_has_a_version_of_its_own(tmp_path, monkeypatch):
     assert version_of(tmp_path) == "", "without git"
 
 
-def test_in_the_sources_it_is_the_one_that_can_be_edited():
+def test_source_tree_uses_editable_default_policy():
     assert default_script(ROOT / "workers") == ROOT / "conf" / "routing.py"

@@ -1,4 +1,4 @@
-"""The imports that policies and their tests contain: these lines go on working."""
+"""Import lines used by existing policies and their tests must keep working."""
 
 import copy
 import re
@@ -27,11 +27,11 @@ LINES = [
 
 
 @pytest.mark.parametrize("line", LINES)
-def test_policies_find_what_they_import(line):
+def test_public_import_line_works(line):
     exec(line, {})
 
 
-def test_there_is_one_request_class():
+def test_both_import_paths_give_same_request_class():
     from proxy.api import request as place
     from proxy.routing.request import Request
 

@@ -1,7 +1,7 @@
-"""Every name in the source has somebody who uses it: the source itself, or a policy.
+"""Every name in the source is used, either by the source itself or by policies.
 
-A line that is lost often takes the last use of a name with it: a counter that nobody counts any
-more, a setting that nobody reads.
+An accidentally lost line often removes the last use of a name, such as a counter that is never
+incremented or a setting that is never read.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from pathlib import Path
 from vulture import Vulture
 
 ROOT = Path(__file__).resolve().parent.parent
-ENTRIES = ["@command", "@at_once", "@model_validator", "@compiles"]  # their decorators call them
+ENTRIES = ["@command", "@at_once", "@model_validator", "@compiles"]  # called via these decorators
 
 # fmt: off
 USED_ELSEWHERE = {
@@ -30,12 +30,12 @@ USED_ELSEWHERE = {
     },
 }
 # fmt: on
-# Statistics that are found by their place in a row, and tables for the compiled modules.
+# Statistics that are addressed by index, and tables for the compiled modules.
 IN_A_ROW = re.compile(r"(SL|TM)_\dXX_\w+|REFUSALS_\w+|NAME_(SLOT|TEXT|CASE|COMPACT)")
 
 
 def unused() -> set[str]:
-    """Names that nothing but their definition has, and what can never run."""
+    """Return the names that Vulture reports as unused or unreachable."""
     reader = Vulture(ignore_decorators=ENTRIES)
     reader.scavenge([str(ROOT / "proxy"), str(ROOT / "workers")])
     others = [*ROOT.glob("proxy/**/*.pyx"), *ROOT.glob("workers/**/*.pyx"), ROOT / "docs/policy.md"]
@@ -44,5 +44,5 @@ def unused() -> set[str]:
     return {name for name in found if not IN_A_ROW.fullmatch(name)}
 
 
-def test_everything_is_used():
+def test_no_name_is_unused():
     assert unused() == set().union(*USED_ELSEWHERE.values())

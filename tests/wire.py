@@ -1,4 +1,4 @@
-"""Messages written as text, and everything a proxy or registrar would read of one."""
+"""Helpers that build SIP messages from text and parse them in full."""
 
 from __future__ import annotations
 
@@ -9,13 +9,13 @@ from proxy.sip.uri import aor_key, parse_uri
 
 
 def wire(text: str, body: bytes = b"") -> bytes:
-    """The datagram for a text: CRLF line ends, Latin-1 escapes, {length} of the body."""
+    """Encode text as a datagram: CRLF line ends, Latin-1, and the body size for {length}."""
     head = text.lstrip("\n").replace("{length}", str(len(body))).replace("\n", "\r\n")
     return head.encode("latin-1") + b"\r\n" + body
 
 
 def judge(data: bytes) -> Message:
-    """Parse a message and read of it all that routing and registration read."""
+    """Parse a message, including every header that routing and registration use."""
     message = parse(data)
     for via in message.values(h.VIA):
         parse_via(via)

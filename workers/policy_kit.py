@@ -1,4 +1,4 @@
-"""Tests of policies import PolicyKit from here."""
+"""Public import path of `PolicyKit`, for policy tests."""
 
 from workers.testing.policy_kit import CALLER, PolicyKit
 

@@ -1,15 +1,15 @@
-"""Least-cost routing: the rules for a number list its carriers, the cheapest first.
+"""Least-cost routing: the rules for a number list its carriers, cheapest first.
 
-`sipherd ctl dr_number_routing 493012345` says by whom a number would go now.
+`sipherd ctl dr_number_routing 493012345` shows which carriers a number would use now.
 """
 
 from proxy.routing.request import Request
 
-MOST = 3  # carriers that are tried
+MOST = 3  # maximum number of carriers to try
 
 
 async def on_request(request: Request) -> None:
-    """Decide what becomes of a new request."""
+    """Route a new SIP request."""
     if request.in_dialog:
         if request.came_by_our_route:
             request.relay()
@@ -20,7 +20,7 @@ async def on_request(request: Request) -> None:
     elif request.gateway or request.has_route or not request.is_for_us:
         request.reply(403, "Relay Forbidden")
     elif request.source_group < 0:
-        request.reply(403, "Not a customer")  # calls cost money
+        request.reply(403, "Not a customer")  # only known customers may place chargeable calls
     else:
         request.record_route()
         routes = request.routes()

@@ -1,6 +1,6 @@
-"""Media servers behind one address: each call goes where the largest part of the capacity is free.
+"""Load balancing: send each call to the media server with the most relative free capacity.
 
-A conference room is on one server: all its calls have the room as their key.
+All calls to a conference room use the room name as their key, so they reach the same server.
 """
 
 from proxy.routing.request import Request
@@ -9,7 +9,7 @@ ROOMS = b"room-"
 
 
 async def on_request(request: Request) -> None:
-    """Decide what becomes of a new request."""
+    """Route a new SIP request."""
     if request.in_dialog:
         if request.came_by_our_route:
             request.relay()

@@ -1,9 +1,10 @@
-"""Users with an app on their mobile phone and a phone on their desk: both ring.
+"""Ring a user's mobile app and desk phone in parallel.
 
-`lookup` and `relay` do the rest: an app that sleeps gets a push and rings once it is there. What
-nobody has taken is told to the app's server, which shows a missed call or keeps the message.
+`lookup` and `relay` do the work: a suspended app gets a push notification and rings once it has
+re-registered. Unanswered calls and undelivered messages are posted to the app's server, which shows
+a missed call or stores the message.
 
-Wants [auth] and [push]: see mobile.toml.
+Requires [auth] and [push]: see mobile.toml.
 """
 
 import json
@@ -11,12 +12,12 @@ import json
 from proxy.routing.request import Request
 
 MISSED = "http://127.0.0.1:8080/missed"
-RING_SECONDS = 45  # an app may need some of them to wake up
+RING_SECONDS = 45  # includes the time an app needs to react to a push
 NOBODY_THERE = {404, 408, 480}
 
 
 async def on_request(request: Request) -> None:
-    """Decide what becomes of a new request."""
+    """Route a new SIP request."""
     method = request.method
     if request.last_hop:
         request.reply(483, "Too Many Hops")
@@ -27,7 +28,7 @@ async def on_request(request: Request) -> None:
         else:
             request.reply(404, "Not here")
         return
-    if await request.authorize() is None:  # everybody here is a user of ours
+    if await request.authorize() is None:  # only local users are served
         return
     if method == "REGISTER":
         request.save()
@@ -38,7 +39,7 @@ async def on_request(request: Request) -> None:
 
 
 async def bring_to_phones(request: Request) -> None:
-    """All phones of a user, and if nobody is there the app's server."""
+    """Fork to all of the user's contacts; notify the app's server if none answers."""
     if request.method == "INVITE":
         request.record_route()
     request.remove_identity()

@@ -1,27 +1,26 @@
-"""Residential service: phones with accounts, voicemail, numbers of the telephone network.
+"""Residential service: authenticated phones, voicemail and PSTN calls.
 
-OpenSIPS' residential script step by step. What is wrong in it is right here:
+This follows OpenSIPS' residential script step by step and fixes these problems in it:
 
-- A stranger could call the telephone network by way of us: only the domain of the called address
-  was looked at. Here numbers are for users who have shown who they are, also if they withhold
-  their own number.
-- A call from the gateway to a number that is none of ours went back to the gateway, and round and
-  round. Here the gateway reaches our users and nobody else.
-- Requests inside a call whose CSeq does not fit it were logged and sent on. Here they are refused.
-  (Their target is not judged: phones are careless about it, and the server knows where they are.)
-- P-Asserted-Identity of a phone was passed on as if we had checked it. Here we write it, and no
-  phone gets to see it that the caller has withheld it from. Nor does a phone answer in the name of
-  somebody else, or take another name within a call (RFC 3325 §5).
-- What people dial without a + went to the voicemail, emergency calls included, for it was taken for
-  the name of a user. Here all numbers go to the gateway, unless a phone of ours has registered by
-  that name.
-- A user without a registered phone got 420 "Bad Extension" or 404, which tells a stranger who
-  exists. Here both are 404, or voicemail.
-- Contacts behind NAT were marked for pings by a flag that nothing ever read, and Contact was
-  rewritten in calls. Here the core knows where each side is.
+- Unauthenticated callers could reach the PSTN, because only the Request-URI domain was checked.
+  Here PSTN calls require authentication, even if the caller ID is withheld.
+- A call from the gateway to an unknown number was sent back to the gateway and looped. Here the
+  gateway can reach local users only.
+- In-dialog requests with an invalid CSeq were logged and forwarded. Here they are rejected. (The
+  Request-URI is not checked: phones often get it wrong, and the server knows their addresses.)
+- A phone's P-Asserted-Identity was forwarded as if it had been verified. Here the server sets it,
+  and hides it from phones if the caller requests privacy. Phones cannot assert an identity in
+  responses or in-dialog requests either (RFC 3325 §5).
+- Numbers dialled without a +, including emergency numbers, were treated as user names and went to
+  voicemail. Here all numbers go to the gateway, unless a local phone has registered under that
+  name.
+- Calls to an unregistered user got 420 "Bad Extension" or 404, which reveals which users exist.
+  Here both cases get 404, or voicemail.
+- Contacts behind NAT were marked for keepalives with a flag that was never read, and Contact was
+  rewritten in calls. Here the core tracks the real address of each party.
 
-Wants [auth], [dialog] and the gateway's addresses in group 1 of the table `address`:
-see residential.toml.
+Requires [auth], [dialog] and the gateway's addresses in group 1 of the `address` table: see
+residential.toml.
 """
 
 import re
@@ -33,35 +32,35 @@ from proxy.routing.reply import Reply
 from proxy.routing.request import Request
 from proxy.sip.uri import parse_uri
 
-GATEWAYS = 1  # the group of the gateway's addresses
+GATEWAYS = 1  # the gateway's group in the `address` table
 GATEWAY = b"192.0.2.50:5060"
 VOICEMAIL = b"192.0.2.20:5060"
 RING_SECONDS = 25
 IDENTITY = (b"P-Asserted-Identity", b"P-Preferred-Identity", b"Remote-Party-ID")
 NO_ANSWER = {408, 480, 486}
-# What people dial: 030123456, +49-30-123456, 110, *21#. In a URI # is %23.
+# Dialled numbers: 030123456, +49-30-123456, 110, *21#. A URI escapes # as %23.
 NUMBER = re.compile(rb"(?:[+*(]|%23)*\d(?:[\d*.()-]|%23)*(?:;.*)?")
-EMERGENCY = b"112"  # for the gateway, of a call to urn:service:sos
+EMERGENCY = b"112"  # number sent to the gateway for urn:service:sos
 
 
 async def on_request(request: Request) -> None:
-    """Decide what becomes of a new request."""
+    """Route a new SIP request."""
     method = request.method
     if request.last_hop and not (method in ("REGISTER", "OPTIONS") and request.is_for_us):
         request.reply(483, "Too Many Hops")
         return
-    if method == "SUBSCRIBE" and await request.watch():  # a busy lamp
+    if method == "SUBSCRIBE" and await request.watch():  # BLF subscription
         return
     if request.in_dialog:
         await inside_a_call(request)
         return
 
-    # The voicemail says that there are messages, perhaps in the user's own name.
+    # MWI from the voicemail server, whose From may be the user's own address.
     if method == "NOTIFY" and request.source.hostport == VOICEMAIL:
         request.relay(request.lookup())
         return
 
-    # Who is it? A user of ours, the gateway, or a stranger who calls one of our users.
+    # Identify the sender: a local user, the gateway, or an outside caller of a local user.
     from_gateway = request.check_source_address(GATEWAYS) is not None
     user = None
     if method == "REGISTER":
@@ -81,7 +80,7 @@ async def on_request(request: Request) -> None:
         request.reply(403, "Preload Route denied")
         return
 
-    # What only we may say, we say.
+    # Only this server and the gateway may assert an identity.
     if not from_gateway:
         request.remove_identity()
     if user is not None and request.transferred_by is None:
@@ -91,21 +90,21 @@ async def on_request(request: Request) -> None:
     if method == "INVITE" and not request.create_dialog("B") and not request.is_emergency:
         request.reply(503, headers=b"Retry-After: 5\r\n")
         return
-    request.anchor_media()  # if [media] has an engine: so no phone behind a NAT stays mute
+    request.anchor_media()  # NAT traversal for RTP, if [media] configures a relay
 
     if not for_us:
-        request.relay()  # one of our users calls somebody elsewhere
+        request.relay()  # a local user calls another domain
         return
     await to_our_user(request, user is not None)
 
 
 async def to_our_user(request: Request, from_user: bool) -> None:
-    """To the phones of a user, or to a number that one of them has dialled."""
+    """Route to a local user's contacts, or to the PSTN number that a local user dialled."""
     if request.method in ("PUBLISH", "SUBSCRIBE"):
         about_events(request, from_user)
         return
     is_colleague = from_user and request.is_from_colleague
-    if request.method in ("NOTIFY", "REFER"):  # which let a phone start anew, or call somebody
+    if request.method in ("NOTIFY", "REFER"):  # these can reboot a phone or make it call
         if is_colleague:
             request.relay(request.lookup()[:1])
         else:
@@ -126,34 +125,37 @@ async def to_our_user(request: Request, from_user: bool) -> None:
     elif not from_user:
         request.reply(404)
     else:
-        if request.transferred_by is not None:  # no carrier takes the name of another's customer
+        if request.transferred_by is not None:  # carriers reject identities they do not serve
             assert_identity(request, request.transferred_by)
         number = EMERGENCY if request.uri.scheme == b"urn" else request.uri.user
         request.relay([target_for(b"sip:%b@%b" % (number, GATEWAY))])
 
 
 def about_events(request: Request, from_user: bool) -> None:
-    """Who has new messages the voicemail knows, and our users may; nothing else is served."""
+    """Forward a local user's MWI subscription to voicemail, and accept quality reports.
+
+    All other event packages get 489.
+    """
     if from_user and b"message-summary" in request.message.named("Event"):
         request.relay([target_for(b"sip:%b@%b" % (request.uri.user, VOICEMAIL))])
-    elif not request.take_report():  # of how a call sounded
+    elif not request.take_report():  # call quality report
         request.reply(489)
 
 
 def assert_identity(request: Request, user: User) -> None:
-    """Say who calls, or at whose expense."""
+    """Add P-Asserted-Identity for the calling or billed user."""
     request.add_header(b"P-Asserted-Identity", b"<sip:%b@%b>" % (user.name, user.realm))
 
 
 async def inside_a_call(request: Request) -> None:
-    """Later requests go along the route of their call, if they can belong to it."""
+    """Validate an in-dialog request and forward it along its route set."""
     if not request.came_by_our_route:
         if not request.take_report():
             request.reply(404, "Not here")
     elif request.dialog is not None and request.validate_dialog() == Validity.BAD_CSEQ:
         request.reply(403, "Out of order")
     elif request.method == "REFER" and not request.other_side.takes("REFER"):
-        if call := await request.transfer():  # by us, in the place of a carrier
+        if call := await request.transfer():  # the other party cannot handle REFER
             await on_request(call)
     else:
         if request.check_source_address(GATEWAYS) is None:
@@ -162,7 +164,7 @@ async def inside_a_call(request: Request) -> None:
 
 
 def on_reply(request: Request, reply: Reply) -> None:
-    """Who has answered is for the gateway to say, and for nobody else."""
+    """Remove identity headers from responses, unless they come from the gateway."""
     sender = reply.target
     if sender.received or parse_uri(sender.uri).host != GATEWAY.partition(b":")[0]:
         for name in IDENTITY:
@@ -170,7 +172,7 @@ def on_reply(request: Request, reply: Reply) -> None:
 
 
 async def to_phones(request: Request, targets: list[Target]) -> None:
-    """The phones of a user for a while, then the voicemail."""
+    """Ring the user's contacts, then forward to voicemail on busy or no answer."""
     if request.method != "INVITE":
         if targets:
             request.relay(targets)
@@ -180,7 +182,7 @@ async def to_phones(request: Request, targets: list[Target]) -> None:
     status = 480
     if targets:
         outcome = await request.relay(targets, timeout=RING_SECONDS)
-        status = (await request.follow(outcome)).status  # where the phone forwards to, if it does
+        status = (await request.follow(outcome)).status  # follow a 3xx redirect
     if status in NO_ANSWER:
         reason = b"user-busy" if status == 486 else b"no-answer"
         request.add_header(b"Diversion", b"<%b>;reason=%b" % (request.message.request_uri, reason))
@@ -188,5 +190,5 @@ async def to_phones(request: Request, targets: list[Target]) -> None:
 
 
 def is_number(user: bytes) -> bool:
-    """Whether a user part is a number that somebody has dialled."""
+    """Return True if the user part of a URI is a dialled number."""
     return NUMBER.fullmatch(user) is not None

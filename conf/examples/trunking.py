@@ -1,21 +1,21 @@
-"""Trunking: customers' exchanges by their addresses, a cap of calls for each, several gateways.
+"""SIP trunking: IP-authenticated PBXs, a call limit per trunk, and gateway failover.
 
-OpenSIPS' trunking script step by step. What is wrong in it is right here:
+This follows OpenSIPS' trunking script step by step and fixes these problems in it:
 
-- The number of calls was read, compared and then raised: callers at the same time all saw room.
-  Here joining the profile is the check, one step for all workers.
-- A caller who was refused for a full trunk got 486, as if the callee were busy, and some exchanges
-  try again at once. Here it is 503 with Retry-After.
-- Any 6xx went on to the next gateway: who declined a call was rung a second time, and so was who
-  just did not answer. Here the next gateway gets what the one before could not carry: no answer of
-  any kind, 500, 502, 503 or 504, and never a call that has rung.
-- The trunk's own idea of who calls (P-Asserted-Identity) was passed on unseen. It still is: a trunk
-  is trusted. Its other customers' names are not: X-Trunk is written here.
-- An emergency call was refused like any other where a trunk was full. Here it always goes through.
-- Every answer was taken for a call that is up while the gateway still could fail. The core knows.
+- The call count was read, compared and then incremented, so simultaneous calls could exceed the
+  limit. Here joining the profile checks the limit atomically across all workers.
+- A call on a full trunk got 486, as if the callee were busy, and some PBXs retry that at once. Here
+  it gets 503 with Retry-After.
+- Any 6xx caused failover, so a callee who declined, or just did not answer, was rung again. Here
+  failover happens only on a response timeout, 500, 502, 503 or 504, and never after ringing.
+- The trunk's P-Asserted-Identity was forwarded unchecked. It still is, because a trunk is trusted.
+  But a trunk cannot pose as another customer: X-Trunk is set here.
+- Emergency calls were rejected like any other on a full trunk. Here they always go through.
+- Any response counted as an established call, although the gateway could still fail. Here the core
+  tracks the dialog state.
 
-Wants [dialog] with the profile `trunk`, trunks in group 1 of the table `address` with their cap in
-`context_info`, gateways in group 2: see trunking.toml.
+Requires [dialog] with the profile `trunk`, trunks in group 1 of the `address` table with their call
+limit in `context_info`, and gateways in group 2: see trunking.toml.
 """
 
 from proxy.registrar.lookup import target_for
@@ -25,19 +25,19 @@ from proxy.routing.request import Request
 TRUNKS = 1
 GATEWAY_GROUP = 2
 GATEWAYS = (b"192.0.2.50:5060", b"192.0.2.51:5060", b"192.0.2.52:5060")
-EMERGENCY = b"112"  # for the gateways, of a call to urn:service:sos
-DEFAULT_CAP = 10  # of a trunk whose context_info is no number
+EMERGENCY = b"112"  # number sent to the gateways for urn:service:sos
+DEFAULT_CAP = 10  # call limit if a trunk's context_info is not a number
 TRY_NEXT = {408, 500, 502, 503, 504}
-PATIENCE = 6.0  # seconds for a gateway's first sign of life
+PATIENCE = 6.0  # seconds to wait for a gateway's first response
 
 
 async def on_request(request: Request) -> None:
-    """Decide what becomes of a new request."""
+    """Route a new SIP request."""
     if request.last_hop:
         request.reply(483, "Too Many Hops")
         return
 
-    # Nobody else is talked to, inside calls neither.
+    # Accept requests only from trunks and gateways. This includes in-dialog requests.
     trunk = request.check_source_address(TRUNKS)
     if trunk is None and request.check_source_address(GATEWAY_GROUP) is None:
         request.reply(403, "Forbidden")
@@ -46,7 +46,7 @@ async def on_request(request: Request) -> None:
         if not request.came_by_our_route:
             request.reply(404, "Not here")
         elif request.method == "REFER" and not request.other_side.takes("REFER"):
-            if call := await request.transfer():  # by us, in the place of a carrier
+            if call := await request.transfer():  # the other party cannot handle REFER
                 await on_request(call)
         else:
             request.relay()
@@ -78,7 +78,7 @@ async def on_request(request: Request) -> None:
 
 
 async def to_gateways(request: Request) -> None:
-    """One gateway after the other, until one carries the call."""
+    """Try the gateways in order until one accepts the call."""
     number = request.uri.user if request.uri.is_sip else EMERGENCY
     for gateway in GATEWAYS:
         target = target_for(b"sip:%b@%b" % (number, gateway))
@@ -89,6 +89,6 @@ async def to_gateways(request: Request) -> None:
 
 
 def on_reply(request: Request, reply: Reply) -> None:
-    """Notes that a call has rung: it is not for the next gateway any more."""
+    """Record that the call has rung, which prevents failover to the next gateway."""
     if 180 <= reply.status <= 189:
         request.values["rang"] = True

@@ -1,15 +1,15 @@
-"""A provider with two carriers: numbers go out by them, and what they send rings our phones."""
+"""A provider with two carriers for outbound and inbound PSTN calls."""
 
 from proxy.routing.request import Request
 
 
 async def on_request(request: Request) -> None:
-    """Decide what becomes of a new request."""
+    """Route a new SIP request."""
     if request.in_dialog:
         if not request.came_by_our_route:
             request.reply(404, "Not here")
         elif request.method == "REFER" and not request.other_side.takes("REFER"):
-            if call := await request.transfer():  # by us, in the place of a carrier
+            if call := await request.transfer():  # the other party cannot handle REFER
                 await on_request(call)
         else:
             request.relay()
@@ -19,20 +19,21 @@ async def on_request(request: Request) -> None:
             request.save()
         return
     if request.method == "OPTIONS" and not request.uri.user:
-        request.reply(200)  # a carrier asks whether we are alive
+        request.reply(200)  # OPTIONS ping from a carrier
         return
     if request.method not in (
         "INVITE",
         "MESSAGE",
         "OPTIONS",
-    ):  # REFER lets a phone call, NOTIFY restart
+    ):  # REFER can make a phone call, and NOTIFY can reboot it
         request.reply(405, headers=b"Allow: INVITE, ACK, CANCEL, BYE, MESSAGE, OPTIONS\r\n")
         return
     if request.has_route or not request.is_for_us:
         request.reply(403, "Relay Forbidden")
         return
 
-    # Numbers cost money: our users show who they are, also those who withhold their own number.
+    # PSTN calls cost money, so local users must authenticate, even if they withhold their caller
+    # ID.
     to_number = request.is_emergency or is_number(request.uri.user)
     is_ours = request.is_from_us or (to_number and request.is_anonymous)
     if is_ours and not request.gateway and await request.authorize() is None:
@@ -43,9 +44,9 @@ async def on_request(request: Request) -> None:
         request.remove_auto_answer()
     phones = request.lookup()
     if phones:
-        await request.follow(await request.relay(phones))  # a phone may forward its calls
+        await request.follow(await request.relay(phones))  # follow 3xx call forwarding
     elif request.gateway or not to_number:
-        request.reply(404)  # never from one carrier to the other
+        request.reply(404)  # no transit between carriers
     elif not request.is_from_us:
         request.reply(403, "Not from here")
     else:
@@ -55,5 +56,5 @@ async def on_request(request: Request) -> None:
 
 
 def is_number(user: bytes) -> bool:
-    """Whether a user part is a number of the telephone network."""
+    """Return True if the user part of a URI is a PSTN number."""
     return user.removeprefix(b"+").isdigit()

@@ -1,1 +1,1 @@
-"""Real database servers, and what stands before them."""
+"""Real database servers for tests, and a fault-injecting proxy in front of them."""

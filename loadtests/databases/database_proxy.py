@@ -1,9 +1,9 @@
-"""A proxy in front of a database server: it ends unused connections, and answers for others.
+"""A fault-injecting TCP proxy in front of a database server.
 
-It can also be cut, as a cable: nothing gets through, and nobody is told.
+It can close idle connections, and it can simulate a cut cable by silently holding back all traffic.
 
-Some answers cannot be had from the server at hand: those of MySQL 8, of its groups and clusters, of
-ProxySQL. `Answer`s stand in for them, everything else is the real server's.
+An `Answer` injects an error that the local server cannot produce, such as those of MySQL 8, its
+group replication and clusters, or ProxySQL. All other traffic reaches the real server.
 """
 
 from __future__ import annotations
@@ -20,14 +20,14 @@ from dataclasses import dataclass, field
 from loadtests.machine.ports import free_port
 
 QUERY = 3  # COM_QUERY, the first byte of a statement
-HEAD = 4  # length and number of a packet
+HEAD = 4  # packet header: length and sequence number
 START_S = 10.0
 CUT_STEP_S = 0.05
 
 
 @dataclass
 class Answer:
-    """An error instead of what the server would say to statements that match, so many times."""
+    """A MySQL error returned for statements that match a pattern, up to `times` times."""
 
     statement: str
     code: int
@@ -38,26 +38,26 @@ class Answer:
 
 @dataclass
 class DatabaseProxy:
-    """Everything that comes to `port` goes to the server at `server_port`."""
+    """A MySQL protocol proxy that forwards connections on `port` to `server_port`."""
 
     server_port: int
-    idle_s: float = 0.0  # after which a connection is closed; 0: never
-    version: str = ""  # that the server says it has; "": its own
+    idle_s: float = 0.0  # idle timeout of a connection; 0 disables it
+    version: str = ""  # server version to report; "" keeps the real one
     answers: list[Answer] = field(default_factory=list)
-    words: dict[bytes, bytes] = field(default_factory=dict)  # of statements, and what they become
+    words: dict[bytes, bytes] = field(default_factory=dict)  # text substitutions in statements
     port: int = field(default_factory=free_port)
     is_cut: bool = False
     asked: deque[str] = field(default_factory=lambda: deque(maxlen=100))  # the latest statements
     open: dict[asyncio.Task[None], asyncio.StreamWriter] = field(default_factory=dict)
 
     def accept(self, client: asyncio.StreamReader, back: asyncio.StreamWriter) -> None:
-        """A connection has come; whoever stops the proxy finds it in `open`."""
+        """Start a task for a new connection and record it in `open` for shutdown."""
         task = asyncio.get_running_loop().create_task(self.connect(client, back))
         self.open[task] = back
         task.add_done_callback(self.open.pop)
 
     async def connect(self, client: asyncio.StreamReader, back: asyncio.StreamWriter) -> None:
-        """One connection, until either side ends it or nobody uses it."""
+        """Proxy one connection until either side closes it or it times out."""
         try:
             await self.mended()
             server, on = await asyncio.open_connection("127.0.0.1", self.server_port)
@@ -77,7 +77,7 @@ class DatabaseProxy:
         server: asyncio.StreamReader,
         back: asyncio.StreamWriter,
     ) -> None:
-        """Pass on what either says, until one ends or both are silent for too long."""
+        """Forward data in both directions until one side closes or the idle timeout expires."""
         used = [asyncio.get_running_loop().time()]
         ways = [
             asyncio.create_task(self.questions(client, on, back, used)),
@@ -98,7 +98,7 @@ class DatabaseProxy:
         back: asyncio.StreamWriter,
         used: list[float],
     ) -> None:
-        """Packet by packet to the server, but for those that are answered here."""
+        """Forward client packets to the server, except statements that get an injected error."""
         while True:
             number, payload = await read_packet(client)
             await self.mended()
@@ -118,7 +118,7 @@ class DatabaseProxy:
     async def results(
         self, server: asyncio.StreamReader, back: asyncio.StreamWriter, used: list[float]
     ) -> None:
-        """What the server says; its version may be another one."""
+        """Forward server data to the client, replacing the version in the greeting if set."""
         number, greeting = await read_packet(server)
         if self.version:
             _, _, rest = greeting[1:].partition(b"\0")
@@ -131,7 +131,7 @@ class DatabaseProxy:
             await back.drain()
 
     async def end(self) -> None:
-        """Close all that is open."""
+        """Close all open connections."""
         ended = dict(self.open)
         for task, back in ended.items():
             task.cancel()
@@ -140,25 +140,25 @@ class DatabaseProxy:
         await asyncio.sleep(0)  # only now are the sockets closed
 
     def hang_up(self) -> int:
-        """From another thread: close all that is open now; how many connections that were."""
+        """Close all open connections from another thread and return their number."""
         tasks = list(self.open)
         if tasks:
             asyncio.run_coroutine_threadsafe(self.end(), tasks[0].get_loop()).result()
         return len(tasks)
 
     async def mended(self) -> None:
-        """Returns when it is not cut; what has come waits, as what TCP sends again."""
+        """Wait while the link is cut. Data is delayed, not lost, as with TCP retransmission."""
         while self.is_cut:
             await asyncio.sleep(CUT_STEP_S)
 
     async def silence(self, used: list[float]) -> None:
-        """Returns when nobody has used the connection for long enough."""
+        """Return once the connection has been idle for `idle_s`."""
         now = asyncio.get_running_loop().time
         while not self.idle_s or now() < used[0] + self.idle_s:
             await asyncio.sleep(self.idle_s / 20 or 1.0)
 
     def answer_to(self, statement: str) -> Answer | None:
-        """What is said instead of the server, if anything."""
+        """Return the error to inject for a statement, or None to forward the statement."""
         for each in self.answers:
             if each.given < each.times and re.search(each.statement, statement, re.IGNORECASE):
                 each.given += 1
@@ -167,7 +167,7 @@ class DatabaseProxy:
 
 
 class Cable(DatabaseProxy):
-    """To a server of any other kind: bytes pass as they come."""
+    """A proxy for any other database protocol, which forwards bytes unchanged."""
 
     async def questions(
         self,
@@ -186,7 +186,7 @@ class Cable(DatabaseProxy):
     async def copy(
         self, source: asyncio.StreamReader, sink: asyncio.StreamWriter, used: list[float]
     ) -> None:
-        """One way, to its end."""
+        """Copy one direction of a connection until EOF."""
         while data := await source.read(1 << 16):
             await self.mended()
             used[0] = asyncio.get_running_loop().time()
@@ -195,24 +195,24 @@ class Cable(DatabaseProxy):
 
 
 def packet(number: int, payload: bytes) -> bytes:
-    """One packet of the protocol."""
+    """Build a MySQL protocol packet."""
     return len(payload).to_bytes(3, "little") + bytes((number,)) + payload
 
 
 async def read_packet(reader: asyncio.StreamReader) -> tuple[int, bytes]:
-    """Number and payload of the next one."""
+    """Read the next MySQL packet and return its sequence number and payload."""
     head = await reader.readexactly(HEAD)
     return head[3], await reader.readexactly(int.from_bytes(head[:3], "little"))
 
 
 def error(answer: Answer) -> bytes:
-    """The payload of an error."""
+    """Build the payload of a MySQL error packet."""
     return struct.pack("<BH6s", 0xFF, answer.code, b"#HY000") + answer.words.encode()
 
 
 @contextmanager
 def running(proxy: DatabaseProxy) -> Iterator[DatabaseProxy]:
-    """The proxy in a thread of its own, listening from now on."""
+    """Run the proxy in its own thread for the duration of the context."""
     loop, ended = asyncio.new_event_loop(), asyncio.Event()
     listening = threading.Event()
 

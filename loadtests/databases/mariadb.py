@@ -1,4 +1,4 @@
-"""A real MariaDB server of its own: folder, socket and port, every commit on the disk."""
+"""A private MariaDB server with its own directory, socket and port, and durable commits."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ from loadtests.databases.sql_server import PASSWORD, USER, SqlServer
 
 
 class MariaDb(SqlServer):
-    """One server."""
+    """A MariaDB server process for tests."""
 
     scheme = "mysql+mysqldb"
 
     def __init__(self, folder: Path, *options: str) -> None:
         super().__init__(folder, *options)
         self.socket = folder / "s"
-        self.idle_s = 0.0  # after which a proxy in front of it closes unused connections; 0: none
+        self.idle_s = 0.0  # idle timeout of a proxy in front of the server; 0 for no proxy
         self.proxy = ExitStack()
         as_root = ["--user=root"] if os.geteuid() == 0 else []
         self.user = as_root
@@ -32,7 +32,7 @@ class MariaDb(SqlServer):
                 "--auth-root-authentication-method=normal",
                 "--skip-test-db",
                 f"--datadir={folder / 'data'}",
-                f"--tmpdir={folder}",  # two at a time would meet in /tmp
+                f"--tmpdir={folder}",  # concurrent servers would collide in /tmp
                 *as_root,
             ],
             check=False,
@@ -42,14 +42,14 @@ class MariaDb(SqlServer):
             raise RuntimeError(made.stdout[-2_000:] + made.stderr[-2_000:])
 
     def start(self) -> None:
-        """Start it and wait until it answers."""
+        """Start the server and wait until it accepts queries."""
         super().start()
         if self.idle_s and self.door == self.port:
             proxy = DatabaseProxy(self.port, self.idle_s)
             self.door = self.proxy.enter_context(running(proxy)).port
 
     def start_users(self) -> None:
-        """Give sipherd its user, with the password that the URL has."""
+        """Create sipherd's database user with the password used in the URL."""
         self.sql(
             f"CREATE USER IF NOT EXISTS '{USER}'@'127.0.0.1' IDENTIFIED BY '{PASSWORD}';"
             f"ALTER USER '{USER}'@'127.0.0.1' IDENTIFIED BY '{PASSWORD}';"
@@ -84,7 +84,7 @@ class MariaDb(SqlServer):
             return probe.connect_ex(str(self.socket)) == 0
 
     def sql(self, statements: str, database: str = "") -> str:
-        """What the server's own client prints for statements of the administrator."""
+        """Run statements as the administrator and return the client's output."""
         return subprocess.run(
             ["mariadb", "--no-defaults", "-uroot", f"-S{self.socket}", "-BN", database],
             input=statements,
@@ -94,14 +94,14 @@ class MariaDb(SqlServer):
         ).stdout
 
     def make(self, database: str) -> None:
-        """Make a database, if it is not there."""
+        """Create a database unless it exists."""
         self.sql(f"CREATE DATABASE IF NOT EXISTS `{database}` CHARACTER SET utf8mb4")
 
     def cable(self) -> DatabaseProxy:
-        """A way to it that can be cut."""
+        """Return a proxy to the server that can simulate a network cut."""
         return DatabaseProxy(self.port)
 
     def stop(self) -> None:
-        """End it, however it is."""
+        """Stop the proxy and kill the server, whatever its state."""
         self.proxy.close()
         super().stop()

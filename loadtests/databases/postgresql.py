@@ -1,4 +1,4 @@
-"""A real PostgreSQL server of its own: folder, socket and port, every commit on the disk."""
+"""A private PostgreSQL server with its own directory, socket and port, and durable commits."""
 
 from __future__ import annotations
 
@@ -13,18 +13,18 @@ from typing import IO, Any
 from loadtests.databases.database_proxy import Cable
 from loadtests.databases.sql_server import PASSWORD, USER, SqlServer
 
-DEBIANS = Path("/usr/lib/postgresql")  # a folder for each version, with its programs
+DEBIANS = Path("/usr/lib/postgresql")  # Debian has one directory of binaries per version
 ACCOUNT = "postgres"  # the server refuses to run as root
 
 
 def program(name: str) -> str:
-    """Where a program of the newest version lies."""
+    """Return the path of a PostgreSQL binary of the newest installed version."""
     found = sorted(DEBIANS.glob(f"*/bin/{name}"), key=lambda path: float(path.parts[-3]))
     return str(found[-1]) if found else shutil.which(name) or name
 
 
 class PostgreSql(SqlServer):
-    """One server."""
+    """A PostgreSQL server process for tests."""
 
     scheme = "postgresql+psycopg"
 
@@ -67,7 +67,7 @@ class PostgreSql(SqlServer):
         )
 
     def _seems_ready(self) -> bool:
-        """As `pg_ctl` finds it out; one that was killed has left its file."""
+        """Check postmaster.pid as pg_ctl does, ignoring a stale file from a killed server."""
         assert self.process is not None
         with suppress(FileNotFoundError):
             said = (self.data / "postmaster.pid").read_text().split()
@@ -75,16 +75,17 @@ class PostgreSql(SqlServer):
         return False
 
     def start_users(self) -> None:
-        """Give sipherd its user, with the password that the URL has."""
+        """Create sipherd's database user with the password used in the URL."""
         if not self.sql(f"SELECT 1 FROM pg_roles WHERE rolname = '{USER}'"):
             self.sql(f"CREATE ROLE {USER} LOGIN CREATEDB PASSWORD '{PASSWORD}'")
 
     def signal(self, number: signal.Signals) -> None:
-        """Send it to the server, and then to those of its processes that serve connections."""
+        """Send a signal to the postmaster and then to its backend processes."""
         assert self.process is not None
         pid = self.process.pid
         if number == signal.SIGSTOP:
-            super().signal(number)  # else it may start one more that is not on the list
+            # otherwise it could fork a backend that is missing from the list
+            super().signal(number)
         others = Path(f"/proc/{pid}/task/{pid}/children").read_text().split()
         for each in (pid, *map(int, others)):
             with suppress(ProcessLookupError):
@@ -93,19 +94,19 @@ class PostgreSql(SqlServer):
             self.process.wait()
 
     def revive(self) -> None:
-        """Let it run, whatever was done to it."""
+        """Resume the server if it is stopped, or restart it if it has exited."""
         if self.is_up:
             self.signal(signal.SIGCONT)
         else:
             self.start()
 
     def stop(self) -> None:
-        """End it, however it is."""
+        """Kill the server, whatever its state."""
         if self.is_up:
             self.signal(signal.SIGKILL)
 
     def sql(self, statements: str, database: str = "") -> str:
-        """What the server's own client prints for statements of the administrator."""
+        """Run statements as the administrator and return the client's output."""
         return subprocess.run(
             [
                 *(program("psql"), "-X", "-q", "-A", "-t", "-F", "\t", "-v", "ON_ERROR_STOP=1"),
@@ -119,12 +120,12 @@ class PostgreSql(SqlServer):
         ).stdout
 
     def make(self, database: str) -> None:
-        """Make a database, if it is not there."""
+        """Create a database unless it exists."""
         self.sql(
             f"SELECT 'CREATE DATABASE {database} OWNER {USER}'"
             f" WHERE NOT EXISTS (SELECT FROM pg_database WHERE datname = '{database}') \\gexec"
         )
 
     def cable(self) -> Cable:
-        """A way to it that can be cut."""
+        """Return a proxy to the server that can simulate a network cut."""
         return Cable(self.port)

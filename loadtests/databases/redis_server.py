@@ -1,4 +1,4 @@
-"""A real Redis server of its own: folder and port, every change in its log before the answer."""
+"""A private Redis server with its own directory and port, and append-only persistence."""
 
 from __future__ import annotations
 
@@ -23,9 +23,9 @@ LOCATION = b"sipherd:location:"
 
 
 class RedisServer(ServerProcess):
-    """One server; `address()` is what sipherd is told."""
+    """A Redis server process for tests; `address()` returns the URL for sipherd."""
 
-    impatient = "?socket_timeout=1"  # behind a URL: how long an answer may take
+    impatient = "?socket_timeout=1"  # URL suffix that sets a short timeout
 
     def __init__(self, folder: Path, *options: str) -> None:
         self.folder = folder
@@ -35,7 +35,7 @@ class RedisServer(ServerProcess):
         folder.mkdir(exist_ok=True)
 
     def start(self) -> None:
-        """Start it and wait until it answers."""
+        """Start the server and wait until it responds to PING."""
         settings = {
             "port": self.port,
             "bind": "127.0.0.1",
@@ -58,7 +58,7 @@ class RedisServer(ServerProcess):
             time.sleep(0.02)
 
     def answers(self) -> bool:
-        """Whether it has read its files and takes questions."""
+        """Return True if the server has loaded its data and responds to PING."""
         from redis import RedisError
 
         with suppress(RedisError):
@@ -66,28 +66,28 @@ class RedisServer(ServerProcess):
         return False
 
     def client(self) -> Any:
-        """A connection of the administrator; who has no Redis needs no package for it."""
+        """Open an administrator connection. No third-party Redis package is needed."""
         from redis import Redis
 
         return Redis(port=self.port, password=PASSWORD)
 
     def do(self, *words: Any) -> Any:
-        """One command of the administrator."""
+        """Run a Redis command as the administrator and return its result."""
         with self.client() as client:
             return client.execute_command(*words)
 
     def address(self, database: int = 0) -> str:
-        """The URL of a database."""
+        """Return the URL of a database."""
         return f"redis://:{quote(PASSWORD, safe='')}@127.0.0.1:{self.port}/{database}"
 
     def prepared(self, _name: str) -> str:
-        """The URL of an empty database."""
+        """Flush the server if it is a master and return the URL of the empty database."""
         if self.do("ROLE")[0] == b"master":
             self.do("FLUSHALL")
         return self.address()
 
     def registered(self, _name: str = "") -> dict[str, int]:
-        """Who has a contact, and the highest CSeq of one."""
+        """Return the highest CSeq of each user that has a binding."""
         found: dict[str, int] = {}
         for user, binding in self.contacts():
             if not binding.flags & REMOVED:
@@ -95,11 +95,11 @@ class RedisServer(ServerProcess):
         return found
 
     def cable(self) -> Cable:
-        """A way to it that can be cut."""
+        """Return a proxy to the server that can simulate a network cut."""
         return Cable(self.port)
 
     def contacts(self) -> Iterator[tuple[str, Binding]]:
-        """Users with their contacts, the removed ones too."""
+        """Yield each stored (user, binding) pair, including removed bindings."""
         with self.client() as client:
             for key in client.scan_iter(LOCATION + b"*"):
                 record = record_in(client.get(key) or b"")

@@ -1,4 +1,4 @@
-"""The process of a database server, whatever is done to it."""
+"""Process control shared by the test database servers."""
 
 from __future__ import annotations
 
@@ -8,31 +8,31 @@ import subprocess
 
 
 class ServerProcess:
-    """What can be killed, frozen and started again."""
+    """A database server process that can be killed, frozen and restarted."""
 
     process: subprocess.Popen[bytes] | None = None
 
     def start(self) -> None:
-        """Start it and wait until it answers."""
+        """Start the server and wait until it accepts queries."""
         raise NotImplementedError
 
     def signal(self, number: signal.Signals) -> None:
-        """Send the server a signal; one that freezes or kills it has done so afterwards."""
+        """Send a signal to the server; for SIGSTOP and SIGKILL, wait until it takes effect."""
         assert self.process is not None
         self.process.send_signal(number)
         if number == signal.SIGKILL:
             self.process.wait()
         elif number == signal.SIGSTOP and self.is_up:
-            # Its threads go on answering until the one that takes the signal has had a processor.
+            # The other threads keep serving until the thread that gets the signal is scheduled.
             os.waitid(os.P_PID, self.process.pid, os.WSTOPPED | os.WEXITED | os.WNOWAIT)
 
     @property
     def is_up(self) -> bool:
-        """Whether its process lives."""
+        """Whether the server process is alive."""
         return self.process is not None and self.process.poll() is None
 
     def revive(self) -> None:
-        """Let it run, whatever was done to it."""
+        """Resume the server if it is stopped, or restart it if it has exited."""
         assert self.process is not None
         if self.is_up:
             self.process.send_signal(signal.SIGCONT)
@@ -40,7 +40,7 @@ class ServerProcess:
             self.start()
 
     def stop(self) -> None:
-        """End it, however it is."""
+        """Kill the server, whatever its state."""
         if self.process is not None and self.process.poll() is None:
             self.process.send_signal(signal.SIGCONT)
             self.process.kill()

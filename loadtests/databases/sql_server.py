@@ -1,4 +1,4 @@
-"""What a MariaDB and a PostgreSQL server have in common."""
+"""Base class of the MariaDB and PostgreSQL test servers."""
 
 from __future__ import annotations
 
@@ -17,21 +17,21 @@ PASSWORD = "s3cret p@ss/w:rd"
 
 
 class SqlServer(ServerProcess):
-    """One server; `url(database)` is what sipherd is told."""
+    """An SQL server process for tests; `url(database)` returns the URL for sipherd."""
 
-    scheme = ""  # of its URLs
+    scheme = ""  # URL scheme
     start_s = 60.0
-    impatient = "?read_timeout=1"  # behind a URL: how long an answer may take
+    impatient = "?read_timeout=1"  # URL suffix that sets a short timeout
 
     def __init__(self, folder: Path, *options: str) -> None:
         self.folder = folder
         self.port = free_port()
-        self.door = self.port  # where sipherd connects
+        self.door = self.port  # the port that sipherd connects to, possibly a proxy's
         self.options = options
         self.members = [self]
 
     def start(self) -> None:
-        """Start it and wait until it answers."""
+        """Start the server and wait until it accepts queries."""
         with (self.folder / "log").open("ab") as log:
             self.process = self._launch(log)
         deadline = time.monotonic() + self.start_s
@@ -45,7 +45,7 @@ class SqlServer(ServerProcess):
         raise NotImplementedError
 
     def _seems_ready(self) -> bool:
-        """Whether it is worth starting a client to find out."""
+        """Return True if a cheap check suggests that the server is ready for a test query."""
         return True
 
     def _answers(self) -> bool:
@@ -55,33 +55,33 @@ class SqlServer(ServerProcess):
             return False
 
     def start_users(self) -> None:
-        """Give sipherd its user, with the password that the URL has."""
+        """Create sipherd's database user with the password used in the URL."""
         raise NotImplementedError
 
     def sql(self, statements: str, database: str = "") -> str:
-        """What the server's own client prints for statements of the administrator."""
+        """Run statements as the administrator and return the client's output."""
         raise NotImplementedError
 
     def make(self, database: str) -> None:
-        """Make a database, if it is not there."""
+        """Create a database unless it exists."""
         raise NotImplementedError
 
     def address(self, database: str) -> str:
-        """The URL alone."""
+        """Return the URL of a database without creating the database."""
         return f"{self.scheme}://{USER}:{quote(PASSWORD, safe='')}@127.0.0.1:{self.door}/{database}"
 
     def url(self, database: str) -> str:
-        """The URL of a database, made empty if it is not there."""
+        """Create a database unless it exists, and return its URL."""
         self.make(database)
         return self.address(database)
 
     def prepared(self, database: str) -> str:
-        """The URL of a database with empty tables."""
+        """Create a database with sipherd's empty tables and return its URL."""
         url = self.url(database)
         create(url)
         return url
 
     def registered(self, database: str) -> dict[str, int]:
-        """Who has a row, and the CSeq in it."""
+        """Return the CSeq of each user in the location table."""
         found = self.sql("SELECT username, cseq FROM location", database).split()
         return dict(zip(found[::2], map(int, found[1::2]), strict=True))

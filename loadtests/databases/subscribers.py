@@ -1,4 +1,4 @@
-"""Databases with users in them, for servers that have to ask who registers."""
+"""Subscriber databases for tests that use digest authentication."""
 
 from __future__ import annotations
 
@@ -20,13 +20,13 @@ PASSWORD = "not-a-secret"
 
 @dataclass(frozen=True)
 class Subscribers:
-    """Where the server finds its users."""
+    """A MariaDB database of subscribers and its URL."""
 
     url: str
     database: MariaDb
 
     def settings(self) -> str:
-        """What sipherd is told."""
+        """Return the sipherd settings that enable authentication against this database."""
         return (
             f"[storage]\nurls = [{json.dumps(self.url)}]\n"
             '[auth]\nenabled = true\nalgorithms = ["SHA-256"]\n'
@@ -35,10 +35,10 @@ class Subscribers:
 
 @contextmanager
 def subscribers(count: int, disk_mib: int = 0, idle_s: float = 0.0) -> Iterator[Subscribers]:
-    """Users u0, u1, … and b0, b1, … (who are called), each with the generator's password.
+    """Run a database with callers u0, u1, … and callees b0, b1, …, all with `PASSWORD`.
 
-    `disk_mib`: how large the disk of the database is, where the system allows that. `idle_s`: after
-    so long a proxy closes unused connections.
+    `disk_mib` limits the size of the database's disk, if the process may mount. With `idle_s`, a
+    proxy closes connections that are idle for that long.
     """
     from workers.storage.setup import create
 
@@ -59,13 +59,13 @@ def subscribers(count: int, disk_mib: int = 0, idle_s: float = 0.0) -> Iterator[
 
 
 def enter_users(database: MariaDb, count: int, name: str = "sipherd") -> None:
-    """Put the users into the table `subscriber` of the database."""
+    """Insert the test users into the `subscriber` table."""
     rows = ",".join(f"('{user}', '{DOMAIN}', '{ha1}')" for user, ha1 in users(count))
     database.sql(f"INSERT INTO {name}.subscriber (username, domain, ha1_sha256) VALUES {rows}")
 
 
 def users(count: int, letters: str = "ub") -> Iterator[tuple[str, str]]:
-    """Each user and the hash that stands for the password (HA1 of SHA-256)."""
+    """Yield each username with its SHA-256 HA1."""
     for letter in letters:
         for number in range(count):
             user = f"{letter}{number}"
@@ -73,7 +73,7 @@ def users(count: int, letters: str = "ub") -> Iterator[tuple[str, str]]:
 
 
 def sqlite_subscribers(file: Path, count: int) -> str:
-    """A new SQLite database with users u0, u1, …; its URL."""
+    """Create an SQLite database with users u0, u1, … and return its URL."""
     from workers.storage.setup import create
 
     url = f"sqlite:///{file}"

@@ -1,1 +1,1 @@
-"""The machine under the servers: ports, processes, networks, disks and failing calls."""
+"""Host-level test helpers: ports, processes, networks, disks and system call faults."""

@@ -1,8 +1,8 @@
-"""Links between nodes that lose packets: a network interface per node, and who carries its packets.
+"""Lossy and delayed network links between cluster nodes.
 
-Each node has besides its clean interface (namespaces.py) a TUN device, whose packets come here. A
-thread passes them on, late, only in one direction, or not at all, so that what a real
-network does to TCP happens to the real TCP of the nodes.
+Besides its normal interface (namespaces.py), each node has a TUN device. A thread forwards the
+packets between these devices and can delay or drop them per direction, so the nodes' real TCP
+stacks see realistic network faults.
 """
 
 from __future__ import annotations
@@ -27,14 +27,14 @@ DEVICE: Final = "link0"
 TUNSETIFF: Final = 0x400454CA
 IFF_TUN, IFF_NO_PI = 0x0001, 0x1000
 PACKET_BYTES: Final = 65_536
-DESTINATION: Final = slice(16, 20)  # of an IPv4 header
+DESTINATION: Final = slice(16, 20)  # destination address in an IPv4 header
 STEP_S: Final = 0.05
-Way = tuple[int, int]  # from one node to another
+Way = tuple[int, int]  # (source node, destination node)
 
 
 @dataclass(frozen=True)
 class Quality:
-    """What happens to the packets of one direction."""
+    """Packet loss and delay of one direction of a link."""
 
     loss: float = 0.0
     delay_ms: float = 0.0
@@ -45,12 +45,12 @@ CUT: Final = Quality(loss=1.0)
 
 
 def link_address(number: int) -> str:
-    """A node's address on the links between nodes."""
+    """Return a node's IP address on the inter-node links."""
     return f"10.78.0.{number}"
 
 
 class Links(Network):
-    """Namespaces whose nodes reach each other over links of a quality that can be set."""
+    """Network namespaces connected by links with adjustable loss and delay."""
 
     def __init__(self, nodes: int, seed: int) -> None:
         super().__init__(nodes)
@@ -94,21 +94,21 @@ class Links(Network):
         self.ip(node, "link", "set", DEVICE, "up")
         return device
 
-    # -- what the links do -------------------------------------------------------------------------
+    # -- link quality ------------------------------------------------------------------------------
 
     def set_all(self, quality: Quality) -> None:
-        """All directions are like this."""
+        """Set the quality of all links in both directions."""
         self.quality = dict.fromkeys(self.ways, quality)
 
     def set_between(self, one: int, other: int, quality: Quality) -> None:
-        """Both directions between two nodes are like this."""
+        """Set the quality of both directions between two nodes."""
         self.quality = {**self.quality, (one, other): quality, (other, one): quality}
 
     def set_way(self, source: int, target: int, quality: Quality) -> None:
-        """One direction is like this."""
+        """Set the quality of one direction between two nodes."""
         self.quality = {**self.quality, (source, target): quality}
 
-    # -- the carrier -------------------------------------------------------------------------------
+    # -- packet forwarding -------------------------------------------------------------------------
 
     def _carry(self) -> None:
         source_of = {device: node for node, device in self._devices.items()}
@@ -143,6 +143,6 @@ class Links(Network):
             self._deliver(way[1], packet)
 
     def _deliver(self, target: int, packet: bytes) -> None:
-        with suppress(OSError):  # a device that is full loses packets, too
+        with suppress(OSError):  # a full device drops packets too
             os.write(self._devices[target], packet)
             self.passed += 1

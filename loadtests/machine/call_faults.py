@@ -1,7 +1,7 @@
-"""Calls of the operating system that fail by order: which, the how manieth, in which processes.
+"""System call fault injection: make the nth call of a kind fail in selected processes.
 
-`failing_calls.c` stands between a tree of processes and the C library. What it is to do lies in a
-file that all of them map, so an order holds from one moment to the next for all of them.
+`failing_calls.c` is preloaded into a process tree and wraps the C library. Its instructions are in
+a file that all the processes map, so a change takes effect everywhere at once.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Final
 
 SOURCE: Final = Path(__file__).with_name("failing_calls.c")
-# What fails, and what it says then. The C source takes its numbers from this order.
+# The calls that can fail and their errno. The C source numbers them in this order.
 CALLS: Final[Mapping[str, int]] = {
     "malloc": errno.ENOMEM,
     "mmap": errno.ENOMEM,
@@ -45,16 +45,16 @@ CALLS: Final[Mapping[str, int]] = {
     "recvmmsg": errno.ENOMEM,
     "sendmmsg": errno.ENOBUFS,
 }
-LAST: Final = 1 << 62  # no process has a higher number
-_WHO: Final = struct.Struct("2q")  # the lowest and the highest number of the processes meant
-_FAULT: Final = struct.Struct("5q")  # call, first, times, errno, how many failed
+LAST: Final = 1 << 62  # higher than any PID
+_WHO: Final = struct.Struct("2q")  # lowest and highest targeted PID
+_FAULT: Final = struct.Struct("5q")  # call, first, times, errno, failure count
 _SEEN: Final = struct.Struct(f"{len(CALLS) + 2}q")
 
-Who = tuple[int, int]  # the lowest and the highest number of the processes meant
+Who = tuple[int, int]  # lowest and highest targeted PID
 
 
 def build_library(folder: Path) -> Path:
-    """The library that makes calls fail, compiled."""
+    """Compile the fault injection library and return its path."""
     library = folder / "failing_calls.so"
     order = "-DCALLS=" + ",".join(call.upper() for call in CALLS)
     flags = ["-O2", "-Wall", "-Wextra", "-Werror", "-shared", "-fPIC", order]
@@ -63,7 +63,7 @@ def build_library(folder: Path) -> Path:
 
 
 class CallFaults:
-    """The orders of one tree of processes."""
+    """Controller of the system call faults injected into one process tree."""
 
     def __init__(self, path: Path) -> None:
         size = _WHO.size + _FAULT.size + _SEEN.size
@@ -73,38 +73,38 @@ class CallFaults:
             self._page = mmap.mmap(file.fileno(), size)
 
     def environment(self, library: Path) -> dict[str, str]:
-        """What a process needs to obey, and all that it forks."""
+        """Return the environment that enables fault injection in a process and its children."""
         return {"LD_PRELOAD": str(library), "FAILING_CALLS_FILE": str(self.path)}
 
     def order(self, call: str, first: int, times: int = 1) -> None:
-        """Let the `first` such call fail, and the next ones, of the processes that are meant."""
+        """Make `times` calls of this kind fail in the targeted processes, starting at `first`."""
         self.stop()
         number = list(CALLS).index(call) + 1 if call else 0
         _FAULT.pack_into(self._page, _WHO.size, number, first, times, CALLS.get(call, 0), 0)
         _SEEN.pack_into(self._page, _WHO.size + _FAULT.size, *bytes(len(CALLS) + 2))
 
     def mean(self, who: Who) -> None:
-        """From now on these processes are meant."""
+        """Select the range of PIDs in which calls fail."""
         _WHO.pack_into(self._page, 0, *who)
 
     def stop(self) -> None:
-        """Let nothing fail any more."""
+        """Stop injecting faults."""
         _WHO.pack_into(self._page, 0, 0, 0)
 
     @property
     def seen(self) -> dict[str, int]:
-        """How often the processes that were meant made each call since the order."""
+        """The number of calls of each kind that the targeted processes made since `order`."""
         counts = _SEEN.unpack_from(self._page, _WHO.size + _FAULT.size)
         return dict(zip(CALLS, counts[1:-1], strict=True))
 
     @property
     def failed(self) -> int:
-        """How many calls failed."""
+        """The number of calls that were made to fail."""
         return int(_FAULT.unpack_from(self._page, _WHO.size)[4])
 
 
 def mean(path: str, who: Who) -> None:
-    """Have the orders in a file hold for these processes."""
+    """Select the range of PIDs to which the faults in a control file apply."""
     file = os.open(path, os.O_RDWR)
     try:
         os.pwrite(file, _WHO.pack(*who), 0)

@@ -1,4 +1,4 @@
-"""A certificate of a server's own, made by openssl."""
+"""Self-signed server certificates, generated with openssl."""
 
 from __future__ import annotations
 
@@ -12,5 +12,5 @@ COMMAND = (
 
 
 def certify(folder: Path) -> None:
-    """A new `server.crt` with its `server.key`."""
+    """Generate `server.crt` and `server.key` in a directory."""
     subprocess.run(COMMAND.split(), cwd=folder, check=True, capture_output=True)

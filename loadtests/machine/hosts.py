@@ -1,7 +1,7 @@
-"""Hosts of a cluster on one machine: each with processes, files, a name and a network of its own.
+"""Simulated cluster hosts, each with its own processes, files, hostname and network.
 
-Pacemaker, Corosync and keepalived run on them as on real ones. Nothing touches the machine's own
-network or files: every host has its own copy of what these programs write.
+Pacemaker, Corosync and keepalived run on them as on real hosts. The real machine's network and
+files are not touched, because every host has a private copy of what these programs write.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from loadtests.machine.namespaces import PHONES, Network, static_address
 from loadtests.machine.processes import children
 from loadtests.nodes.servers import ROOT, ServerFailed
 
-# What these programs write to, or read their settings from.
+# Directories that these programs write to or read their settings from.
 OWN_FOLDERS: Final = (
     "/etc/corosync",
     "/var/lib/corosync",
@@ -49,7 +49,7 @@ while :; do sleep 3600 & wait $! || true; done
 
 
 class Machine:
-    """One host. Its process 1 begins what the file `services` says; with it all others end."""
+    """A simulated host. Its PID 1 runs the `services` script; killing it ends all processes."""
 
     def __init__(self, network: Network, number: int, folder: Path, services: str) -> None:
         self.network, self.number, self.disk = network, number, folder / f"node{number}"
@@ -62,7 +62,7 @@ class Machine:
         (self.disk / "boot").write_text(boot)
 
     def start(self) -> None:
-        """Switch it on."""
+        """Boot the host and wait until its services have been started."""
         up = self.disk / "up"
         up.unlink(missing_ok=True)
         spaces = ["--pid", "--mount", "--uts", "--ipc", "--propagation", "private"]
@@ -83,7 +83,7 @@ class Machine:
             time.sleep(0.05)
 
     def run(self, *words: str, check: bool = False) -> str:
-        """What a command prints there."""
+        """Run a command on the host and return its output."""
         assert self.process is not None
         spaces = ["-m", "-u", "-i", "-n", "-p"]
         (first,) = children(self.process.pid)
@@ -100,18 +100,18 @@ class Machine:
         return done.stdout
 
     def cut_power(self) -> None:
-        """All processes end at once, and the cable is dead."""
+        """Simulate a power failure: take the link down and kill all processes."""
         if self.process is not None and self.process.poll() is None:
             self.cable("down")
             self.process.kill()
             self.process.wait()
 
     def cable(self, state: str) -> None:
-        """Plug its network in ("up") or out ("down")."""
+        """Set the host's network link "up" or "down"."""
         self.network.ip(PHONES, "link", "set", f"node{self.number}", state)
 
     def isolate(self, is_cut: bool) -> None:
-        """Cut the way to the other nodes, and to nobody else."""
+        """Isolate the host from the other nodes only, or undo that."""
         state = "on" if is_cut else "off"
         bridge = ["bridge", "link", "set", "dev", f"node{self.number}", "isolated", state]
         subprocess.run(self.network.within(PHONES, bridge), check=True)

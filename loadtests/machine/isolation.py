@@ -1,4 +1,4 @@
-"""A network of its own for runs whose messages may name any address: nothing leaves the machine."""
+"""A private network for tests whose messages may name any address, so nothing leaks out."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""Machines of one host: network namespaces on one bridge, and an address that moves between them.
+"""Network namespaces on one bridge, with a virtual IP that moves between them.
 
-The telephones' namespace holds the bridge. Each node has one interface there, with an address that
-it always has; the virtual address is on one of them at a time, and moves as keepalived moves it.
+The phones' namespace contains the bridge. Each node has one interface on it with a static address.
+The virtual IP is on one node at a time and is moved as keepalived would move it.
 """
 
 from __future__ import annotations
@@ -17,38 +17,38 @@ from pathlib import Path
 from typing import Final, Self
 
 PHONES: Final = "phones"
-HERE: Final = "10.77.0.1"  # the telephones
+HERE: Final = "10.77.0.1"  # address of the phones
 VIRTUAL: Final = "10.77.0.10"
 FOLDER: Final = Path("/run/netns")
 CLONE_NEWNET: Final = 0x40000000
 
 
-NOT_PERMITTED: Final = 77  # exit status of a run that needs them; argparse has 2
+NOT_PERMITTED: Final = 77  # exit status if namespaces are unavailable; argparse uses 2
 
 
 class NotPermitted(Exception):
-    """This process may not make namespaces; the text says why."""
+    """The process may not create network namespaces; the message gives the reason."""
 
 
 def static_address(number: int) -> str:
-    """The address that node `number` always has."""
+    """Return the static IP address of a node."""
     return f"10.77.0.{100 + number}"
 
 
 class Network:
-    """The telephones' namespace and one for each node; `with` makes and removes them."""
+    """Context manager that creates one network namespace for the phones and one per node."""
 
     def __init__(self, nodes: int = 2) -> None:
         self.prefix = f"sipherd{os.getpid()}"
         self.nodes = range(1, nodes + 1)
-        self.holder = 0  # of the virtual address
+        self.holder = 0  # the node that holds the virtual IP
 
     def name(self, who: int | str) -> str:
-        """The namespace of a node, or of the telephones."""
+        """Return the namespace name of a node or of the phones."""
         return f"{self.prefix}-{who}"
 
     def __enter__(self) -> Self:
-        signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))  # and leave nothing behind
+        signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))  # so that cleanup runs
         try:
             self._build()
         except subprocess.CalledProcessError as error:
@@ -82,25 +82,25 @@ class Network:
                 ip("netns", "del", self.name(who))
 
     def ip(self, who: int | str, *words: str) -> None:
-        """`ip` in a namespace."""
+        """Run `ip` in a namespace."""
         ip("-n", self.name(who), *words)
 
     def within(self, who: int | str, command: Sequence[str]) -> list[str]:
-        """The command line that runs `command` in a namespace."""
+        """Return the command line that runs `command` in a namespace."""
         return ["ip", "netns", "exec", self.name(who), *command]
 
     def move_to(self, node: int) -> None:
-        """The virtual address goes to a node, and the telephones learn of it."""
+        """Move the virtual IP to a node and flush the phones' ARP entry."""
         if self.holder:
             self.ip(self.holder, "addr", "del", f"{VIRTUAL}/24", "dev", "eth0")
         self.ip(node, "addr", "add", f"{VIRTUAL}/24", "dev", "eth0")
-        # as the gratuitous ARP of whoever moves addresses makes them
+        # same effect as the gratuitous ARP of a real failover
         self.ip(PHONES, "neigh", "flush", "to", VIRTUAL)
         self.holder = node
 
     @contextmanager
     def entered(self, who: int | str) -> Iterator[None]:
-        """This thread is in a namespace: the sockets that it opens are."""
+        """Switch this thread to a namespace, so that the sockets it opens belong there."""
         with Path("/proc/thread-self/ns/net").open("rb") as before:
             with (FOLDER / self.name(who)).open("rb") as there:
                 enter(there.fileno())
@@ -111,12 +111,12 @@ class Network:
 
 
 def ip(*words: str) -> None:
-    """`ip` of iproute2."""
+    """Run the iproute2 `ip` command."""
     subprocess.run(["ip", *words], check=True, capture_output=True, text=True)
 
 
 def enter(descriptor: int) -> None:
-    """setns(2), which Python has from 3.12 on."""
+    """Call setns(2), which Python provides only from 3.12."""
     libc = ctypes.CDLL(None, use_errno=True)
     if libc.setns(descriptor, CLONE_NEWNET):
         raise OSError(ctypes.get_errno(), "setns")

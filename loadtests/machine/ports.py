@@ -11,11 +11,11 @@ import random
 import socket
 
 FIRST, LAST = map(int, os.environ.get("SIPHERD_PORTS", "21000-29999").split("-"))
-_taken: dict[int, None] = {}  # in the order in which they were handed out
+_taken: dict[int, None] = {}  # in allocation order
 
 
 def _is_free(port: int) -> bool:
-    """Whether nothing holds `port` on either loopback, datagrams and streams alike."""
+    """Return True if `port` is free for UDP and TCP on both loopback addresses."""
     for family, host in ((socket.AF_INET, "127.0.0.1"), (socket.AF_INET6, "::1")):
         for kind in (socket.SOCK_DGRAM, socket.SOCK_STREAM):
             try:
@@ -29,7 +29,7 @@ def _is_free(port: int) -> bool:
 
 
 def free_port(run: int = 1) -> int:
-    """The first of `run` neighbouring free ports, none of them handed out a short while ago."""
+    """Return the first of `run` consecutive free ports that were not allocated recently."""
     while True:
         for _ in itertools.repeat(None, 5_000):
             port = random.randrange(FIRST, LAST - run + 2)
@@ -39,15 +39,16 @@ def free_port(run: int = 1) -> int:
                 return port
         if not _taken:
             raise RuntimeError(f"no free port between {FIRST} and {LAST}")
-        for port in list(_taken)[: len(_taken) // 2 + 1]:  # whoever had those has mostly ended
+        # the oldest allocations are probably no longer in use
+        for port in list(_taken)[: len(_taken) // 2 + 1]:
             del _taken[port]
 
 
 def own_host(number: int) -> str:
-    """A loopback address for this run alone, if no other has the same ports."""
+    """Return a loopback address unique to this run, provided its port range is unique."""
     return f"127.{number}.{FIRST >> 8}.{FIRST & 0xFF}"
 
 
 def release_port(port: int) -> None:
-    """Give a port back that nothing uses any more."""
+    """Release a port that is no longer in use."""
     _taken.pop(port, None)

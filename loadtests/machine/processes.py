@@ -1,4 +1,4 @@
-"""What /proc says about a process tree: its members, processor time and memory."""
+"""Members, CPU time and memory of a process tree, read from /proc."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def _stat(pid: int) -> list[str] | None:
 
 
 def children(pid: int) -> list[int]:
-    """The living children of `pid`, oldest first; zombies are not living."""
+    """Return the children of `pid`, oldest first, excluding zombies."""
     try:
         text = Path(f"/proc/{pid}/task/{pid}/children").read_text()
     except (FileNotFoundError, ProcessLookupError):
@@ -31,7 +31,7 @@ def children(pid: int) -> list[int]:
 
 
 def tree(pid: int) -> list[int]:
-    """`pid` and all its living descendants."""
+    """Return `pid` and all its live descendants."""
     if not (stat := _stat(pid)) or stat[0] in "ZX":
         return []
     found = [pid]
@@ -41,13 +41,13 @@ def tree(pid: int) -> list[int]:
 
 
 def cpu_seconds(pid: int) -> float:
-    """User and system time of the whole tree; what dead children used is not in it."""
+    """Return the user and system CPU time of a process tree, excluding exited children."""
     stats = [stat for member in tree(pid) if (stat := _stat(member))]
     return sum(int(stat[11]) + int(stat[12]) for stat in stats) / TICK
 
 
 def cpu_seconds_alone(pid: int) -> float:
-    """User and system time of all threads of one process, to the nanosecond."""
+    """Return the CPU time of all threads of one process, with nanosecond resolution."""
     total_ns = 0
     for thread in Path(f"/proc/{pid}/task").glob("*"):
         with suppress(FileNotFoundError, ProcessLookupError):
@@ -56,7 +56,7 @@ def cpu_seconds_alone(pid: int) -> float:
 
 
 def title(pid: int) -> str:
-    """The command line. Of the server's processes it is their role, without their configuration."""
+    """Return a process's command line; for sipherd, the role without the configuration."""
     try:
         raw = Path(f"/proc/{pid}/cmdline").read_bytes()
     except (FileNotFoundError, ProcessLookupError):
@@ -66,11 +66,11 @@ def title(pid: int) -> str:
 
 
 def by_role(supervisor: int) -> dict[str, list[int]]:
-    """The children of a supervisor that have their titles, without the number of a worker."""
+    """Return the PIDs of a supervisor's children by role, ignoring worker numbers."""
     found: dict[str, list[int]] = defaultdict(list)
     for pid in children(supervisor):
         name = title(pid).partition("sipherd: ")[2]
-        if name and name != "supervisor":  # else: forked a moment ago
+        if name and name != "supervisor":  # otherwise just forked, with no title yet
             found[name.rstrip(" 0123456789")].append(pid)
     return found
 
@@ -84,22 +84,22 @@ def _kilobytes(pid: int, file: str, name: str) -> int:
 
 
 def pss_bytes(pid: int) -> int:
-    """Memory of the tree, every shared page counted once (proportional set size)."""
+    """Return the proportional set size of a process tree (shared pages count once)."""
     return 1024 * sum(_kilobytes(member, "smaps_rollup", "Pss") for member in tree(pid))
 
 
 def rss_bytes(pid: int) -> int:
-    """Resident memory of one process, shared pages included."""
+    """Return the resident memory of one process, including shared pages."""
     return 1024 * _kilobytes(pid, "status", "VmRSS")
 
 
 def private_bytes(pid: int) -> int:
-    """Anonymous memory of one process: what a leak makes grow."""
+    """Return the anonymous memory of one process, which is where leaks show."""
     return 1024 * _kilobytes(pid, "status", "RssAnon")
 
 
 def descriptors(pid: int) -> int:
-    """How many files a process has open."""
+    """Return the number of open file descriptors of a process."""
     try:
         return len(os.listdir(f"/proc/{pid}/fd"))
     except (FileNotFoundError, ProcessLookupError):
@@ -107,13 +107,13 @@ def descriptors(pid: int) -> int:
 
 
 def alive(pid: int) -> bool:
-    """Whether `pid` exists and is no zombie."""
+    """Return True if `pid` exists and is not a zombie."""
     stat = _stat(pid)
     return bool(stat) and stat[0] not in "ZX"
 
 
 def signal_tree(pid: int, number: int) -> list[int]:
-    """A signal to `pid` and its descendants, the parent first; who they are."""
+    """Send a signal to `pid` and then to its descendants, and return their PIDs."""
     members = tree(pid)
     for member in members:
         with suppress(ProcessLookupError):
@@ -122,7 +122,7 @@ def signal_tree(pid: int, number: int) -> list[int]:
 
 
 def kill_tree(pid: int, patience: float = 5.0) -> None:
-    """SIGKILL to `pid` and its descendants, and wait until all are gone."""
+    """Send SIGKILL to `pid` and its descendants, and wait until all have exited."""
     members = signal_tree(pid, signal.SIGKILL)
     deadline = time.monotonic() + patience
     while any(alive(member) for member in members) and time.monotonic() < deadline:

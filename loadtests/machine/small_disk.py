@@ -1,4 +1,4 @@
-"""A file system of a few mebibytes, in memory, that can be filled to its last block."""
+"""A tmpfs of a few MiB for disk-full tests."""
 
 from __future__ import annotations
 
@@ -15,13 +15,13 @@ SIZES: Final = (1 << 20, 1 << 12)
 
 
 def may_mount() -> bool:
-    """Whether this process may mount a file system at all."""
+    """Return True if this process may mount a file system."""
     return os.geteuid() == 0
 
 
 @contextmanager
 def small_disk(folder: Path, mebibytes: int) -> Iterator[None]:
-    """`folder` is that file system for a while."""
+    """Mount a tmpfs of the given size on `folder` for the duration of the context."""
     options = ["-t", "tmpfs", "-o", f"size={mebibytes}m", "tmpfs"]
     subprocess.run(["mount", *options, str(folder)], check=True)
     try:
@@ -31,7 +31,7 @@ def small_disk(folder: Path, mebibytes: int) -> Iterator[None]:
 
 
 def fill_up(folder: Path) -> int:
-    """Take every block that is left; how many bytes that were."""
+    """Fill the file system completely and return the number of bytes allocated."""
     taken = 0
     descriptor = os.open(folder / FILLER, os.O_CREAT | os.O_WRONLY)
     try:
@@ -49,5 +49,5 @@ def fill_up(folder: Path) -> int:
 
 
 def make_room(folder: Path) -> None:
-    """Give it back."""
+    """Free the space allocated by `fill_up`."""
     (folder / FILLER).unlink()

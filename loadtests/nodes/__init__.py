@@ -1,1 +1,1 @@
-"""Servers as black boxes: how they are started, paired, killed and upgraded."""
+"""Helpers that start, pair, kill and upgrade servers as black boxes."""

@@ -1,6 +1,7 @@
-"""A streams process and its worker in one, whose turns valgrind counts (instructions.py).
+"""A streams process and a worker in one process, for instruction counts (instructions.py).
 
-Valgrind takes longest to load it all. So each operation has a process that is forked after that.
+Loading the code is the slowest part under Valgrind, so each operation runs in a process forked
+after loading.
 """
 
 from __future__ import annotations
@@ -36,19 +37,19 @@ from workers.testing.fake_worker import address
 from workers.udp import event_loop as worker_loop
 from workers.udp.stream_sender import StreamSender
 
-BEGUN: Final = 2  # waves that fill caches before one is counted
+BEGUN: Final = 2  # waves that warm the caches before counting starts
 PLENTY: Final = 1 << 20
 
 
 class Patient:
-    """A telephone's socket: while there is nothing to read, the processes have their turns."""
+    """A phone's socket that runs the server's event loops while there is nothing to read."""
 
     def __init__(self, sock: socket.socket, tick: Any) -> None:
         self.sock, self.tick = sock, tick
         self.sendall, self.close = sock.sendall, sock.close
 
     def recv(self, most: int) -> bytes:
-        """What has come."""
+        """Run the server's event loops until data arrives, and return the data."""
         while True:
             self.sock.setblocking(False)
             try:
@@ -60,7 +61,7 @@ class Patient:
 
 
 class StreamWorld(World):
-    """A worker, the process that has the connections, and telephones on them."""
+    """Benchmark setup with a worker, a streams process and phones on TCP or TLS."""
 
     def __init__(self, folder: Path, transport: int, wave: int) -> None:
         super().__init__(folder, "register", wave)
@@ -108,12 +109,12 @@ class StreamWorld(World):
         )
 
     def pass_time(self, seconds: float) -> None:
-        """The clocks of both stand still but here."""
+        """Advance the fake clocks of the worker and the streams process."""
         super().pass_time(seconds)
         event_loop.time = worker_loop.time  # type: ignore[attr-defined]
 
     def tick(self) -> None:
-        """Each process does what there is for it to do."""
+        """Run one counted iteration of each event loop."""
         self.counter.ask(Counter.TOGGLE)
         self.streams.tick(self.streams.rest(0.0))
         self.loop.rest(lambda *_: [])
@@ -121,7 +122,7 @@ class StreamWorld(World):
         self.counter.ask(Counter.TOGGLE)
 
     def telephone(self) -> StreamTelephone:
-        """A telephone that is connected."""
+        """Return a new connected phone."""
         world = self
 
         class Telephone(StreamTelephone):
@@ -148,7 +149,7 @@ class StreamWorld(World):
         return Telephone(self.port, self.context)
 
     def close(self) -> None:
-        """Leave no socket open."""
+        """Close all sockets."""
         for connection in list(self.streams.connections.values()):
             self.streams.close(connection, "")
         self.listener.sock.close()
@@ -157,14 +158,14 @@ class StreamWorld(World):
 
 
 def play(world: StreamWorld, mode: str, waves: int) -> None:
-    """The first waves fill caches; the others are counted."""
+    """Run the warm-up waves and then the counted waves."""
     phones = [world.telephone() for _ in range(world.wave * (2 if mode == "call" else 1))]
     refresh(phones)
     for turn in range(waves + BEGUN):
         if turn == BEGUN:
             world.counter.ask(Counter.START)
         MODES[mode](phones)
-        for _ in range(3):  # as World.calls
+        for _ in range(3):  # same as in `World.calls`
             world.pass_time(FORGOTTEN_S if mode == "call" else 0.6)
             world.tick()
     world.counter.ask(Counter.DUMP)
@@ -174,7 +175,7 @@ def play(world: StreamWorld, mode: str, waves: int) -> None:
 
 
 def count(operation: str, wave: int, waves: int) -> None:
-    """One operation from its beginning to its end."""
+    """Set up one operation and count its instructions."""
     gc.disable()  # as in every worker
     transport, _, mode = operation.rpartition("-")
     with tempfile.TemporaryDirectory() as name:
@@ -190,7 +191,7 @@ def count(operation: str, wave: int, waves: int) -> None:
 
 
 def main(wave: str, waves: str, *operations: str) -> int:
-    """Count them one after the other; the numbers of their processes are printed."""
+    """Count each operation in a forked process and print that process's PID."""
     for operation in operations:
         pid = os.fork()
         if not pid:

@@ -1,4 +1,4 @@
-"""One worker whose turns valgrind counts, and the phones that keep it busy (instructions.py)."""
+"""A worker and simulated phones for Valgrind instruction counts (instructions.py)."""
 
 from __future__ import annotations
 
@@ -30,22 +30,22 @@ from workers.udp import event_loop
 from workers.udp.datagrams import DatagramSocket
 from workers.udp.dispatch import Dispatch
 
-FORGOTTEN_S: Final = 34.0  # 64*T1 and a little
+FORGOTTEN_S: Final = 34.0  # slightly more than 64*T1
 EXPIRES_S: Final = 86_400  # longer than all waves of calls together
 SDP: Final = (
     "v=0\r\no=- 1 1 IN IP4 127.0.0.1\r\ns=-\r\nc=IN IP4 127.0.0.1\r\nt=0 0\r\n"
     "m=audio 49170 RTP/AVP 0 8 101\r\na=rtpmap:0 PCMU/8000\r\na=rtpmap:8 PCMA/8000\r\n"
     "a=rtpmap:101 telephone-event/8000\r\na=sendrecv\r\n"
 )
-MAKES: Final = {  # of phones, and how each writes a REGISTER
+MAKES: Final = {  # REGISTER template per phone vendor
     path.stem: path.read_text().replace("\n", "\r\n")
     for path in sorted((Path(__file__).parents[1] / "phones" / "makes").glob("*.txt"))
 }
-HOME: Final = "192.168.1.17:5062"  # where such a phone is, behind its NAT
-KEPT: Final = re.compile("Via|Record-Route|From|To|Call-ID|CSeq")  # what an answer repeats
+HOME: Final = "192.168.1.17:5062"  # the phone's private address behind NAT
+KEPT: Final = re.compile("Via|Record-Route|From|To|Call-ID|CSeq")  # headers copied into a response
 
 
-HIDING: Final = {  # kinds of calls, and what a policy does beforehand
+HIDING: Final = {  # call type -> what the policy does before routing
     "hidden": lambda request: request.hide(call_id=True),
     "between": lambda request: request.stand_between(),
 }
@@ -53,7 +53,7 @@ CALLS: Final = ("call", "tracked", *HIDING)
 
 
 class Counter:
-    """Valgrind's client requests: a few instructions that do nothing elsewhere."""
+    """Valgrind client requests, which are no-ops outside Valgrind."""
 
     TOGGLE, DUMP, START, STOP = 2, 3, 4, 5
     _CODE = "4889f831d248c1c70348c1c70d48c1c73d48c1c7334887db4889d0c3"
@@ -63,9 +63,9 @@ class Counter:
         self._room.write(bytes.fromhex(self._CODE))
         at = ctypes.addressof(ctypes.c_char.from_buffer(self._room))
         self._call = ctypes.CFUNCTYPE(ctypes.c_long, ctypes.c_void_p)(at)
-        self._name = ctypes.create_string_buffer(b"")  # of a dump
+        self._name = ctypes.create_string_buffer(b"")  # dump name
         requests = (self.TOGGLE, self.DUMP, self.START, self.STOP)
-        # Made beforehand, for what follows the call that begins to count is counted too.
+        # Built in advance, because everything after the call that starts counting is counted.
         self._words = {each: self._asking(each) for each in requests}
         self._at = {each: ctypes.addressof(words) for each, words in self._words.items()}
 
@@ -73,19 +73,19 @@ class Counter:
         return (ctypes.c_long * 6)(0x43540000 + request, ctypes.addressof(self._name))
 
     def ask(self, request: int) -> None:
-        """Tell valgrind to count, or not to."""
+        """Send a client request to Valgrind: toggle, dump, start or stop counting."""
         self._call(self._at[request])
 
 
 class Silent:
-    """A resolver that nobody asks."""
+    """A DNS resolver stub that is never queried."""
 
     running: Final[dict[int, Any]] = {}
     waiting: Final[dict[int, Any]] = {}
 
 
 class World:
-    """A worker with its socket, a phone that registers and calls, and one that is called."""
+    """Benchmark setup with a worker, a phone that registers and calls, and a callee."""
 
     def __init__(self, folder: Path, operation: str, wave: int) -> None:
         self.counter, self.wave, self.now = Counter(), wave, 1_000.0
@@ -122,7 +122,7 @@ class World:
         return loop
 
     def pass_time(self, seconds: float) -> None:
-        """The worker's clocks stand still but here, and cost what clocks cost."""
+        """Advance the worker's fake clocks, which cost about as much to read as real ones."""
         self.now += seconds
         read = {
             "monotonic": self.now,
@@ -138,7 +138,7 @@ class World:
             self.loop.taken_at = self.now
 
     def exchange(self, sent: list[str], by: socket.socket) -> tuple[list[str], list[str]]:
-        """Give the worker datagrams and a turn; what it sends to the phone, and to the callee."""
+        """Send datagrams, run one loop iteration, and return what caller and callee received."""
         for text in sent:
             by.sendto(text.encode(), self.server.getsockname())
         self.counter.ask(Counter.TOGGLE)
@@ -158,7 +158,7 @@ class World:
         headers: str = "",
         body: str = "",
     ) -> str:
-        """A request as most phones write it."""
+        """Build a request formatted as most phones do."""
         return (
             f"{method} {uri} SIP/2.0\r\n"
             f"Via: SIP/2.0/UDP {self.me};branch=z9hG4bK{method[0]}.{call}.{cseq};rport\r\n"
@@ -171,7 +171,7 @@ class World:
     # -- operations --------------------------------------------------------------------------------
 
     def options(self, turn: int) -> list[str]:
-        """Keep-alives."""
+        """Send a wave of OPTIONS keepalives and return the responses."""
         uri, to = f"sip:{self.to}", "<sip:ping@example.com>"
         sent = [self.request("OPTIONS", uri, f"{turn}.{i}", to) for i in range(self.wave)]
         return self.exchange(sent, self.phone)[0]
@@ -183,7 +183,7 @@ class World:
         proof: Callable[[int], str] = lambda i: "",
         call: str = "r",
     ) -> list[str]:
-        """A wave of REGISTERs, each the refresh of the one before."""
+        """Send a wave of REGISTERs that refresh the previous wave; return the responses."""
         sent = [
             self.request(
                 *(
@@ -204,7 +204,7 @@ class World:
     def register_make(
         self, make: str, cseq: int, proof: Callable[[int], str] = lambda i: ""
     ) -> list[str]:
-        """The same behind a NAT, as phones of one make write it."""
+        """Send a wave of REGISTERs from behind NAT in one vendor's format; return the responses."""
         sent = []
         for i in range(self.wave):
             known = {
@@ -223,7 +223,7 @@ class World:
         return self.exchange(sent, self.phone)[0]
 
     def calls(self, turn: int) -> list[str]:
-        """A wave of calls from INVITE to the answer to BYE, and the time until all is forgotten."""
+        """Run a wave of complete calls, then advance time until all their state has expired."""
         headers = f"Contact: <sip:caller@{self.me}>\r\nContent-Type: application/sdp\r\n"
         invites = [
             self.request(
@@ -244,7 +244,7 @@ class World:
             later = [self._within(one, method, cseq) for one in taken]
             arrived = self.exchange(later, self.phone)[1]
         ended = self.exchange([_answer(one, "200 OK") for one in arrived], self.callee)[0]
-        for _ in range(3):  # 64*T1, and what was started then
+        for _ in range(3):  # 64*T1, plus the timers started at that point
             self.pass_time(FORGOTTEN_S)
         return ended
 
@@ -257,7 +257,7 @@ class World:
 
 
 def hiding(hide: Callable[[Any], None], policy: Policy) -> Policy:
-    """The shipped policy, for calls that are hidden."""
+    """Wrap the default policy so that `hide` is applied to each initial INVITE."""
 
     async def on_request(request: Any) -> None:
         if request.method == "INVITE" and not request.in_dialog:
@@ -288,14 +288,14 @@ def _value(message: str, name: str) -> str:
 
 
 def _answer(request: str, status: str, to: str = "", body: str = "") -> str:
-    """The callee's answer; `to` is what comes behind the To."""
+    """Build the callee's response; `to` is appended to the To header."""
     lines = [line for line in request.split("\r\n") if KEPT.match(line)]
     kept = [line + (to if line.startswith("To:") else "") for line in lines]
     return "\r\n".join([f"SIP/2.0 {status}", *kept, f"Content-Length: {len(body)}", "", body])
 
 
 def play(world: World, operation: str, waves: int, begun: int = 2) -> None:
-    """The first waves fill caches; the others are counted."""
+    """Run the warm-up waves and then the counted waves."""
     calls = operation in CALLS
     uri, register = "sip:example.com", world.register
     if operation in MAKES:
@@ -319,7 +319,7 @@ def play(world: World, operation: str, waves: int, begun: int = 2) -> None:
             answers = world.options(turn)
         elif operation == "digest" or operation in MAKES:
             answers = register(turn + 2, proof=proof(turn))
-        else:  # a phone that was without power has a new Call-ID
+        else:  # a phone uses a new Call-ID after a power cycle
             answers = world.register(turn + 2, call=f"{turn}" if operation == "restarted" else "r")
         done = sum(one.startswith("SIP/2.0 200") for one in answers)
         if done != world.wave:

@@ -1,4 +1,4 @@
-"""Nodes of one cluster behind links that can be spoilt, with a wall clock that can be turned."""
+"""Cluster nodes with injectable link faults and wall clock offsets."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ seed_fallback_interval = 1
 
 
 def build_shim(folder: Path) -> Path:
-    """The library that turns clocks, compiled."""
+    """Compile the library that shifts the wall clock and return its path."""
     library = folder / "shifted_clock.so"
     flags = ["-O2", "-Wall", "-Wextra", "-Werror", "-shared", "-fPIC"]
     subprocess.run(["cc", *flags, "-o", str(library), str(SHIM), "-ldl"], check=True)
@@ -55,7 +55,7 @@ def build_shim(folder: Path) -> Path:
 
 
 class FaultNode(Sipherd):
-    """One node, in its namespace."""
+    """A sipherd cluster node in its own network namespace."""
 
     def __init__(self, links: Links, folder: Path, number: int, shim: Path) -> None:
         folder.mkdir()
@@ -66,7 +66,7 @@ class FaultNode(Sipherd):
         self.turn_clock(0)
 
     def configure(self, keys: dict[int, tuple[str, str]], capacity: int, more: str) -> None:
-        """Write the configuration; `keys` are the public and the secret one of each node."""
+        """Write the configuration; `keys` maps each node to its public and secret key."""
         secret = self.directory / "cluster.key"
         secret.write_text(keys[self.number][1])
         secret.chmod(0o600)
@@ -90,7 +90,7 @@ class FaultNode(Sipherd):
         return self.links.within(self.number, ["env", *clock, *super().command()])
 
     def wait_ready(self, deadline: float) -> None:
-        """Wait until the control socket answers."""
+        """Wait until the control socket responds."""
         while time.monotonic() < deadline:
             if self.process is None or self.process.poll() is not None:
                 break
@@ -100,19 +100,19 @@ class FaultNode(Sipherd):
         raise ServerFailed(f"node {self.number} does not start:\n{self.log[-4000:]}")
 
     def ask(self, method: str, **params: object) -> Any:
-        """As `sipherd ctl`, which would take longer to start; None: nobody answers."""
+        """Run a control command without starting `sipherd ctl`; return None on no response."""
         try:
             return ask(self.runtime_dir, method, params).get("result")
         except SipherdError:
             return None
 
     def status(self) -> dict[str, Any]:
-        """What the clusterer says of its cluster; {}: nothing."""
+        """Return the node's cluster status, or {} if it is unavailable."""
         clusters = (self.ask("cluster_status") or {}).get("Clusters", [])
         return dict(clusters[0]) if clusters else {}
 
     def contacts(self) -> dict[str, int]:
-        """The CSeq of each user's contact; their number if there are several."""
+        """Return the CSeq of each user's contact, or minus the count if there are several."""
         found = {}
         for domain in (self.ask("ul_dump") or {}).get("Domains", []):
             for row in domain["AORs"]:
@@ -124,14 +124,14 @@ class FaultNode(Sipherd):
     # -- faults ------------------------------------------------------------------------------------
 
     def turn_clock(self, milliseconds: int) -> None:
-        """The wall clock of all its processes is off by this from now on."""
+        """Set the wall clock offset of all the node's processes."""
         if not self.clock.exists():
             self.clock.write_bytes(bytes(8))
         with self.clock.open("r+b") as file:
             file.write(struct.pack("<q", milliseconds))
 
     def kinds(self) -> dict[str, list[int]]:
-        """Process ids by what they are, the supervisor among them."""
+        """Return the node's PIDs by role, including the supervisor."""
         found = {"supervisor": [self.pid]}
         for pid in processes.children(self.pid):
             kind = processes.title(pid).partition("sipherd: ")[2].rstrip(" 0123456789")
@@ -139,7 +139,7 @@ class FaultNode(Sipherd):
         return found
 
     def forget_everything(self) -> None:
-        """Its tables are gone; only while it does not run."""
+        """Delete the node's tables. The node must be stopped."""
         for path in self.runtime_dir.iterdir():
             path.unlink()
 
@@ -147,7 +147,7 @@ class FaultNode(Sipherd):
 def make_nodes(
     links: Links, folder: Path, capacity: int = 10_000, more: str = ""
 ) -> list[FaultNode]:
-    """All nodes, configured and not yet started."""
+    """Create and configure all nodes without starting them."""
     shim = build_shim(folder)
     keys = {}
     for number in links.nodes:
@@ -160,12 +160,12 @@ def make_nodes(
 
 
 def are_equal(nodes: list[FaultNode]) -> bool:
-    """Whether all say that they are synced, and have the same digest."""
+    """Return True if all nodes report that they are synced and have the same digest."""
     found = [node.status() for node in nodes]
     return all(each.get("synced") for each in found) and len({s["digest"] for s in found}) == 1
 
 
 def settle(nodes: list[FaultNode], patience: float = 30.0) -> None:
-    """Wait until all nodes hold the same."""
+    """Wait until all nodes have the same data."""
     if not wait_until(lambda: are_equal(nodes), patience, 0.1):
         raise ServerFailed(f"the nodes do not agree: {[node.status() for node in nodes]}")

@@ -1,4 +1,4 @@
-"""What befalls a cluster: each fault lasts some seconds, and is over when its function returns."""
+"""Cluster fault scenarios. Each fault lasts a few seconds and ends when its function returns."""
 
 from __future__ import annotations
 
@@ -16,25 +16,25 @@ from loadtests.nodes.fault_nodes import FaultNode
 
 Fault = Callable[[Links, list[FaultNode], float], None]
 SKEW_MS: Final = 300_000
-REPLACED_S: Final = 13.0  # hang_seconds, and some
+REPLACED_S: Final = 13.0  # hang_seconds plus a margin
 BETWEEN_KILLS_S: Final = 0.7
 
 
 @dataclass(frozen=True)
 class Scenario:
-    """A fault and the cluster that meets it."""
+    """A fault and the cluster setup in which it is injected."""
 
     name: str
     nodes: int
     what: str
     fault: Fault
-    roaming: bool = True  # telephones go to any node; else each stays with its own
-    settings: str = ""  # more of [cluster]
-    last_words: bool = False  # telephones fall silent before the fault is over, for good
+    roaming: bool = True  # phones use any node; if False, each sticks to one node
+    settings: str = ""  # extra [cluster] settings
+    last_words: bool = False  # phones stop sending for good before the fault ends
 
 
 def lossy(share: float, delay_ms: float = 0.0) -> Fault:
-    """All links lose this share of their packets."""
+    """Return a fault in which all links lose this fraction of their packets."""
 
     def fault(links: Links, _nodes: list[FaultNode], seconds: float) -> None:
         links.set_all(Quality(share, delay_ms))
@@ -45,14 +45,14 @@ def lossy(share: float, delay_ms: float = 0.0) -> Fault:
 
 
 def one_way(links: Links, _nodes: list[FaultNode], seconds: float) -> None:
-    """Node 2 does not hear node 1, which hears it."""
+    """Drop all packets from node 1 to node 2, but not the other way."""
     links.set_way(1, 2, CUT)
     time.sleep(seconds)
     links.set_all(GOOD)
 
 
 def partition(links: Links, nodes: list[FaultNode], seconds: float) -> None:
-    """Node 1 on its own, the others on theirs."""
+    """Partition node 1 from all other nodes."""
     for node in nodes[1:]:
         links.set_between(1, node.number, CUT)
     time.sleep(seconds)
@@ -60,14 +60,14 @@ def partition(links: Links, nodes: list[FaultNode], seconds: float) -> None:
 
 
 def broken_link(links: Links, _nodes: list[FaultNode], seconds: float) -> None:
-    """Nodes 1 and 2 do not reach each other but over node 3."""
+    """Cut the link between nodes 1 and 2, so that they can only communicate via node 3."""
     links.set_between(1, 2, CUT)
     time.sleep(seconds)
     links.set_all(GOOD)
 
 
 def flapping(links: Links, nodes: list[FaultNode], seconds: float) -> None:
-    """The links come and go."""
+    """Repeatedly partition and reconnect node 1."""
     until = time.monotonic() + seconds
     while time.monotonic() < until:
         partition(links, nodes, 1.0)
@@ -75,14 +75,14 @@ def flapping(links: Links, nodes: list[FaultNode], seconds: float) -> None:
 
 
 def frozen(_links: Links, nodes: list[FaultNode], seconds: float) -> None:
-    """SIGSTOP for the whole of the last node."""
+    """Freeze all processes of the last node with SIGSTOP."""
     nodes[-1].freeze()
     time.sleep(seconds)
     nodes[-1].thaw()
 
 
 def frozen_clusterer(_links: Links, nodes: list[FaultNode], seconds: float) -> None:
-    """SIGSTOP for the clusterer of the last node; one that hangs too long is replaced."""
+    """Freeze the last node's clusterer with SIGSTOP; it is replaced if it hangs too long."""
     pid = nodes[-1].kinds()["clusterer"][0]
     os.kill(pid, signal.SIGSTOP)
     time.sleep(seconds)
@@ -91,14 +91,14 @@ def frozen_clusterer(_links: Links, nodes: list[FaultNode], seconds: float) -> N
 
 
 def frozen_worker(_links: Links, nodes: list[FaultNode], seconds: float) -> None:
-    """SIGSTOP for a worker of the last node, until it is replaced."""
+    """Freeze a worker of the last node with SIGSTOP until it is replaced."""
     pid = nodes[-1].kinds()["udp worker"][0]
     os.kill(pid, signal.SIGSTOP)
     time.sleep(max(seconds, REPLACED_S))
 
 
 def killing(kind: str) -> Fault:
-    """SIGKILL again and again for processes of a kind, on all nodes in turn, on lossy links."""
+    """Return a fault that repeatedly kills processes of one role on each node, on lossy links."""
 
     def fault(links: Links, nodes: list[FaultNode], seconds: float) -> None:
         chance = random.Random(kind)
@@ -117,7 +117,7 @@ def killing(kind: str) -> Fault:
 
 
 def killed_supervisor(links: Links, nodes: list[FaultNode], seconds: float) -> None:
-    """SIGKILL for a supervisor, whose children end then; the node is started again."""
+    """Kill a supervisor and its children with SIGKILL, then restart the node."""
     links.set_all(Quality(0.05))
     os.kill(nodes[0].pid, signal.SIGKILL)
     nodes[0].kill_everything()
@@ -127,7 +127,7 @@ def killed_supervisor(links: Links, nodes: list[FaultNode], seconds: float) -> N
 
 
 def killed_nodes(_links: Links, nodes: list[FaultNode], seconds: float) -> None:
-    """SIGKILL for everything of each node in turn; they come back with what they had."""
+    """Kill each node in turn with SIGKILL and restart it with its tables intact."""
     for node in nodes:
         node.kill_everything()
         time.sleep(seconds / 4)
@@ -136,8 +136,8 @@ def killed_nodes(_links: Links, nodes: list[FaultNode], seconds: float) -> None:
 
 
 def emptied_node(_links: Links, nodes: list[FaultNode], seconds: float) -> None:
-    """SIGKILL for everything of the last node, whose tables are lost as well."""
-    time.sleep(1.0)  # what it alone knew would be lost with it
+    """Kill the last node with SIGKILL and restart it without its tables."""
+    time.sleep(1.0)  # let it replicate what only this node has
     nodes[-1].kill_everything()
     time.sleep(seconds / 2)
     nodes[-1].forget_everything()
@@ -145,7 +145,7 @@ def emptied_node(_links: Links, nodes: list[FaultNode], seconds: float) -> None:
 
 
 def wrong_clock(shift_ms: int) -> Fault:
-    """The clock of the last node is wrong, and then right again."""
+    """Return a fault that shifts the last node's clock and then corrects it."""
 
     def fault(_links: Links, nodes: list[FaultNode], seconds: float) -> None:
         nodes[-1].turn_clock(shift_ms)
@@ -156,7 +156,7 @@ def wrong_clock(shift_ms: int) -> Fault:
 
 
 def skewed(shift_ms: int) -> Fault:
-    """The clock of the last node is wrong while node 1 is on its own, and stays so."""
+    """Return a fault that permanently shifts the last node's clock and partitions node 1."""
 
     def fault(links: Links, nodes: list[FaultNode], seconds: float) -> None:
         nodes[-1].turn_clock(shift_ms)
@@ -166,7 +166,7 @@ def skewed(shift_ms: int) -> Fault:
 
 
 def everything(links: Links, nodes: list[FaultNode], seconds: float) -> None:
-    """Loss, cuts, kills and frozen nodes, one after the other and at once."""
+    """Inject a random mix of packet loss, link cuts, kills and frozen nodes."""
     chance = random.Random(int(seconds))
     until = time.monotonic() + seconds
     while time.monotonic() < until:

@@ -1,4 +1,4 @@
-"""The server on which calls fail, a telephone booth before it, and what must be true afterwards."""
+"""Test bench for system call faults: a server, a pair of phones and the recovery checks."""
 
 from __future__ import annotations
 
@@ -27,10 +27,10 @@ from workers.control.client import ask
 from workers.storage.setup import create
 from workers.tables.location import LOCATION
 
-# -- A telephone booth: a caller and a callee in one loop that waits for what comes to either -----
+# -- A caller and a callee served by one loop -----------------------------------------------------
 #
-# For runs in which a datagram may get lost at any time and nobody has time for T1 of RFC 3261: what
-# is not answered is sent again after a tenth of a second.
+# For runs in which any datagram may be lost and RFC 3261's T1 would be too slow: requests are
+# retransmitted every 100 ms.
 
 
 AGAIN_S: Final = 0.1
@@ -39,19 +39,19 @@ _numbers = itertools.count(1)
 
 
 class Booth:
-    """Registers users, all of them with the callee's address, and calls them."""
+    """A caller and a callee: registers users with the callee's address and calls them."""
 
     def __init__(self, server: tuple[str, int]) -> None:
         self.caller, self.callee = Phone("caller", server), Phone("callee", server)
-        self.registered: dict[str, bool] = {}  # what the last 200 of each user said
+        self.registered: dict[str, bool] = {}  # per user, the state confirmed by the last 200
 
     def close(self) -> None:
-        """Let go of the sockets."""
+        """Close both sockets."""
         self.caller.sock.close()
         self.callee.sock.close()
 
     def ask(self, text: str, patience_s: float = PATIENCE_S) -> Packet | None:
-        """Send a request until its final response comes."""
+        """Retransmit a request until its final response arrives; return None on timeout."""
         asked = Packet(text.encode())
         deadline = time.monotonic() + patience_s
         while time.monotonic() < deadline:
@@ -64,7 +64,7 @@ class Booth:
         return None
 
     def _received(self, wait_s: float) -> list[Packet]:
-        """What comes to the caller; the callee answers at once what comes to it."""
+        """Return the caller's incoming messages, and respond at once to the callee's."""
         ready = select.select([self.caller.sock, self.callee.sock], [], [], wait_s)[0]
         if self.callee.sock in ready:
             self._answer(Packet(self.callee.sock.recv(65_536)))
@@ -78,7 +78,7 @@ class Booth:
         self.callee.respond(packet, 200, "OK", body=SDP if packet.method == "INVITE" else "")
 
     def register(self, user: str, expires: int = 600) -> int:
-        """REGISTER; the status of the answer, 0 for none."""
+        """Send a REGISTER and return the response status, or 0 on timeout."""
         address = f"<sip:{user}@{DOMAIN}>"
         names = (f"{address};tag={user}", address)
         contact = f"Contact: <sip:{user}@{self.callee.address}>\r\nExpires: {expires}\r\n"
@@ -86,13 +86,13 @@ class Booth:
         text = request(self.caller, "REGISTER", f"sip:{DOMAIN}", *call, *names, contact)
         status = self._status(text)
         if status != 200:
-            self.registered.pop(user, None)  # nobody knows
+            self.registered.pop(user, None)  # state unknown
         else:
             self.registered[user] = expires > 0
         return status
 
     def options(self) -> int:
-        """OPTIONS to the server itself; the status of the answer, 0 for none."""
+        """Send OPTIONS to the server and return the response status, or 0 on timeout."""
         return self._status(self.caller.request("OPTIONS"))
 
     def _status(self, text: str) -> int:
@@ -100,7 +100,7 @@ class Booth:
         return answer.status if answer else 0
 
     def call(self, user: str) -> tuple[int, int]:
-        """INVITE, ACK and BYE; the statuses of INVITE and BYE, 0 for what was not answered."""
+        """Make a call and return the statuses of INVITE and BYE, with 0 for no response."""
         invite = self.caller.invite(user)
         final = self.ask(invite)
         if final is None:
@@ -117,12 +117,13 @@ class Booth:
 
 
 WORKERS: Final = 2
-RECOVERY_S: Final = 45.0  # timers of 32 s may have to run out before an old worker goes
+RECOVERY_S: Final = 45.0  # 32 s timers may have to expire before an old worker exits
 UP_S: Final = 20.0
-FEW_DEATHS: Final = 3  # of one server: more of them soon after each other are replaced slowly
+FEW_DEATHS: Final = 3  # crashes per server; with more in quick succession, respawning is throttled
 PROBES: Final = 4
-ANSWER_S: Final = 5.0  # for a command
-BEFORE: Final = [f"before{number}" for number in range(10)]  # users that are never touched again
+ANSWER_S: Final = 5.0  # control command timeout
+# users registered once and never changed
+BEFORE: Final = [f"before{number}" for number in range(10)]
 SETTINGS: Final = """
 [dialog]
 enabled = true
@@ -141,24 +142,24 @@ _SENTENCE: Final = re.compile(r"^\S+Z (error|warning) ", re.MULTILINE)
 _DEATH: Final = re.compile(r": process (replaced|ended) ")
 _TRACE: Final = "Traceback (most recent call last)"
 _NOT_OURS: Final = (
-    "Exception ignored in",  # an interpreter's own at a fork: it goes on
-    "SystemError: error return without exception set",  # and when it compiles without memory
+    "Exception ignored in",  # printed by the interpreter at a fork, which then continues
+    "SystemError: error return without exception set",  # when compiling runs out of memory
 )
 
 
 @dataclass
 class Outcome:
-    """What came of one fault."""
+    """The result of one injected fault."""
 
-    failed: bool = False  # the call was made, and failed
-    refused: bool = False  # what was asked for was not done
+    failed: bool = False  # the system call was reached and made to fail
+    refused: bool = False  # the requested operation was not performed
     deaths: int = 0
     problems: list[str] = field(default_factory=list)
     log: list[str] = field(default_factory=list)
 
 
 class Bench:
-    """Where scenarios are played; the server goes on from one to the next as long as it is well."""
+    """A test bench that runs fault scenarios and reuses the server while it stays healthy."""
 
     def __init__(self, faults: CallFaults, starter: WarmStarter, folder: Path) -> None:
         self.faults, self._starter, self._folder = faults, starter, folder
@@ -174,7 +175,7 @@ class Bench:
     # -- servers -----------------------------------------------------------------------------------
 
     def fresh(self, stored: bool = False, kept: Path | None = None) -> WarmSipherd:
-        """A server that is not started yet, in a folder of its own; perhaps with old tables."""
+        """Create an unstarted server in a new directory, optionally with existing tables."""
         self.discard()
         self._number += 1
         folder = self._folder / str(self._number)
@@ -190,7 +191,7 @@ class Bench:
         return self.server
 
     def ready(self, stored: bool) -> WarmSipherd:
-        """A server that runs and has some users."""
+        """Return a running server with some registered users, starting one if needed."""
         if self.server is not None and self.stored == stored and self._deaths <= FEW_DEATHS:
             return self.server
         server = self.fresh(stored)
@@ -201,7 +202,7 @@ class Bench:
         return server
 
     def left_behind(self) -> Path:
-        """The files of a server that was killed with its users registered."""
+        """Return the runtime directory of a server that was killed with users registered."""
         if self._kept is None:
             server = self.ready(stored=False)
             server.put_down()
@@ -211,7 +212,7 @@ class Bench:
         return self._kept
 
     def discard(self) -> None:
-        """End the server that is there, and forget it."""
+        """Kill the current server and delete its directory."""
         self.faults.stop()
         server, self.server = self.server, None
         if server is not None:
@@ -219,33 +220,33 @@ class Bench:
                 server.put_down()
             shutil.rmtree(server.directory)
 
-    # -- what is seen ------------------------------------------------------------------------------
+    # -- observations ------------------------------------------------------------------------------
 
     @property
     def running(self) -> WarmSipherd:
-        """The server that is there."""
+        """The current server."""
         assert self.server is not None
         return self.server
 
     def mark(self) -> None:
-        """What the log says from now on is about what comes now."""
+        """Remember the current end of the log as the start of the next scenario."""
         self._mark = len(self.running.log)
 
     def said(self) -> str:
-        """The log since the mark."""
+        """Return the log written since `mark`."""
         return self.running.log[self._mark :]
 
     def children(self) -> dict[str, int]:
-        """The supervisor's children by their titles."""
+        """Return the PIDs of the supervisor's children by process title."""
         found = {processes.title(pid): pid for pid in processes.children(self.running.pid)}
         return {title.removeprefix("sipherd: "): pid for title, pid in found.items()}
 
     def workers(self) -> list[int]:
-        """The UDP workers, whatever their numbers."""
+        """Return the PIDs of the UDP workers."""
         return [pid for title, pid in self.children().items() if title.startswith("udp worker")]
 
     def is_whole(self, titles: set[str]) -> bool:
-        """Whether these are the processes that a server has."""
+        """Return True if these titles are exactly those of the expected child processes."""
         others = {title for title in titles if not title.startswith("udp worker")}
         wanted = {"timekeeper", "control", "notifier", "tracer"} | (
             {"storage"} if self.stored else set()
@@ -253,7 +254,7 @@ class Bench:
         return others == wanted and len(titles - others) == WORKERS
 
     def all_there(self) -> bool:
-        """Whether each child is there, and nobody besides, and control answers."""
+        """Return True if exactly the expected children run and the control process responds."""
         found = self.children()
         if not self.is_whole(set(found)) or set(processes.children(self.running.pid)) != {
             *found.values()
@@ -263,10 +264,10 @@ class Bench:
         rows = answer["Processes"] if answer else []
         return self.is_whole({row["Type"] for row in rows} - {"supervisor"})
 
-    # -- what must be true -------------------------------------------------------------------------
+    # -- checks ------------------------------------------------------------------------------------
 
     def judge(self, outcome: Outcome) -> None:
-        """Look whether the server is as it must be after a fault."""
+        """Check that the server has recovered from a fault, and record problems in `outcome`."""
         text = self.said()
         deaths = len(_DEATH.findall(text))
         if has_traceback(text):
@@ -276,7 +277,7 @@ class Bench:
         else:
             outcome.problems += self._serves()
             deaths = len(_DEATH.findall(self.said()))
-        # Of one cause a process says it now and then only: then an earlier line is about this too.
+        # Log messages are rate-limited per cause, so an earlier line also counts.
         if outcome.refused and not _SENTENCE.search(self.running.log):
             outcome.problems.append("something was not done, and no line says why")
         outcome.deaths = deaths
@@ -301,7 +302,7 @@ class Bench:
         return problems + self._keeps(deadline)
 
     def _keeps(self, deadline: float) -> list[str]:
-        """Whether what was promised is in the tables."""
+        """Check that the tables contain all confirmed registrations; return the problems."""
         problems = []
         table = self.running.runtime_dir / LOCATION
         if faults := check(str(table)).faults:
@@ -309,7 +310,7 @@ class Bench:
         bad = [path.name for path in table.parent.glob("*.bad-*")]
         if bad and self.booth.registered.keys() >= {*BEFORE}:
             problems.append(f"put aside: {bad}")
-        while (answer := self.control("ul_dump", {})) is None:  # control may die a little later
+        while (answer := self.control("ul_dump", {})) is None:  # the control process may crash late
             if time.monotonic() > deadline:
                 return [*problems, "ul_dump is not answered"]
         dump = answer["Domains"][0]["AORs"]
@@ -320,18 +321,18 @@ class Bench:
         return problems
 
     def kill_worker(self) -> int:
-        """kill -9 of a worker; its number."""
+        """Kill a worker with SIGKILL and return its PID."""
         victim = min(self.workers())
         os.kill(victim, signal.SIGKILL)
         return victim
 
     def control(self, method: str, params: dict[str, Any]) -> Any:
-        """A command; None when it failed."""
+        """Run a control command and return its result, or None if it failed."""
         with suppress(SipherdError):
             return ask(self.running.runtime_dir, method, params, ANSWER_S).get("result")
         return None
 
 
 def has_traceback(text: str) -> bool:
-    """Whether something of ours was raised that nobody caught."""
+    """Return True if the log contains an uncaught exception from sipherd's own code."""
     return text.count(_TRACE) > sum(map(text.count, _NOT_OURS))

@@ -1,4 +1,4 @@
-"""keepalived on a host of the laboratory, with the file that is shipped."""
+"""keepalived on a simulated host, using the shipped configuration file."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from loadtests.machine.namespaces import VIRTUAL
 from loadtests.nodes.servers import ROOT
 
 SHIPPED: Final = ROOT / "conf" / "failover" / "keepalived.conf"
-# As pip installs it, and systemd restarts it.
+# Mimics a pip installation that systemd restarts.
 SERVICES: Final = """
 mount -t tmpfs opt /opt
 mkdir -p /opt/sipherd/bin /opt/sipherd/share /run/sipherd
@@ -26,12 +26,12 @@ keepalived --dont-fork --log-console --use-file /run/sipherd/keepalived.conf &
 
 
 def services(binary: Path) -> str:
-    """What a host begins when it is switched on."""
+    """Return the script that starts a host's services at boot."""
     return SERVICES.format(binary=binary, failover=SHIPPED.parent)
 
 
 def settings(virtual: str = VIRTUAL, router: int = 77) -> str:
-    """What is shipped, for an address of this laboratory."""
+    """Return the shipped keepalived configuration with the test's virtual IP and router ID."""
     text = SHIPPED.read_text()
     for shipped, here in (
         ("10.0.0.10", virtual),

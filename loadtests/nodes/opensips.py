@@ -1,4 +1,4 @@
-"""Starts OpenSIPS as a black box, to compare with."""
+"""Runs OpenSIPS as a black box for comparison benchmarks."""
 
 from __future__ import annotations
 
@@ -9,12 +9,12 @@ from typing import Final
 from loadtests.nodes.servers import Server, ServerFailed
 
 ALWAYS_THERE: Final = "tm.so"
-# From the folder of the program: in its source, and where distributions and `make install` put it.
+# Relative to the binary: the source tree, distribution packages and `make install`.
 PLACES: Final = ("modules", "../lib*/opensips/modules", "../lib/*/opensips/modules")
 
 
 class OpenSips(Server):
-    """As lean as a fair comparison allows."""
+    """An OpenSIPS server with the minimal configuration that allows a fair comparison."""
 
     name = "opensips"
 
@@ -27,7 +27,7 @@ class OpenSips(Server):
 
     @property
     def modules(self) -> Path:
-        """Where the program's modules lie."""
+        """The directory of the OpenSIPS modules."""
         for place in PLACES:
             for folder in sorted(self.program.parent.glob(place)):
                 if next(folder.rglob(ALWAYS_THERE), None):

@@ -17,7 +17,7 @@ Status = dict[str, Any]
 
 
 class ClusterNode(Sipherd):
-    """One sipherd that shares its registrations."""
+    """A sipherd node that replicates its registrations."""
 
     def __init__(self, directory: Path, number: int, capacity: int, settings: str = "") -> None:
         self.number = number
@@ -33,7 +33,7 @@ class ClusterNode(Sipherd):
         settings: str = "",
         contents: Sequence[str] = ("location",),
     ) -> None:
-        """Write the configuration: all nodes use `port`, and know each other's public keys."""
+        """Write the cluster configuration: all nodes use `port` and know each other's keys."""
         secret = self.directory / "cluster.key"
         secret.write_text(keys[self.number][1])
         secret.chmod(0o600)
@@ -49,13 +49,13 @@ class ClusterNode(Sipherd):
         )
 
     def status(self) -> Status:
-        """What the clusterer says of its one cluster."""
+        """Return the node's cluster status, or {} if it is unavailable."""
         answer = ask(self.runtime_dir, "cluster_status", {})
         found: list[Status] = answer.get("result", {}).get("Clusters", [])
         return found[0] if found else {}
 
     def registered(self) -> int:
-        """How many phones its table has."""
+        """Return the number of registered users on this node."""
         answer = ask(self.runtime_dir, "get_statistics", {"statistics": ["registered_users"]})
         return int(answer["result"]["usrloc:registered_users"])
 
@@ -66,7 +66,7 @@ def make_pair(
     settings: Sequence[str] = ("", ""),
     contents: Sequence[str] = ("location",),
 ) -> tuple[ClusterNode, ClusterNode]:
-    """Both nodes, configured and not yet started; `settings` of each besides the usual ones."""
+    """Create two configured, unstarted nodes; `settings` has extra settings for each."""
     keys = {}
     for number in (1, 2):
         public, secret = zmq.curve_keypair()

@@ -1,4 +1,4 @@
-"""Versions of the program in folders of their own, and a link that says which is installed."""
+"""Side-by-side sipherd versions for upgrade tests, with a symlink to the installed one."""
 
 from __future__ import annotations
 
@@ -8,18 +8,18 @@ from pathlib import Path
 
 from loadtests.nodes.servers import ROOT
 
-Edits = dict[str, tuple[str, str]]  # by module, as "control/process": old text and new
+Edits = dict[str, tuple[str, str]]  # module (such as "control/process") -> (old text, new text)
 
 
 class Programs:
-    """What `current` points to is what a server that is started, or upgraded, runs."""
+    """A directory of sipherd versions. A start or upgrade runs the one `current` points to."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
         self.current = folder / "current"
 
     def install(self, version: str, edits: Edits | None = None) -> Path:
-        """A version; `edits` say for modules of workers/ which text becomes which."""
+        """Install and select a copy of the source; `edits` replaces text in modules of workers/."""
         root = self.folder / version
         root.mkdir()
         for name in ("proxy", "conf"):
@@ -39,12 +39,12 @@ class Programs:
         return root
 
     def place(self, version: str, folder: Path) -> None:
-        """A version whose sources are in a folder already, compiled."""
+        """Install and select a version that is already compiled in `folder`."""
         (self.folder / version).symlink_to(folder.resolve())
         self.choose(version)
 
     def choose(self, version: str) -> None:
-        """Let `current` point to a version, from one moment to the next."""
+        """Atomically point `current` to a version."""
         link = self.folder / "link"
         link.symlink_to(version)
         os.replace(link, self.current)

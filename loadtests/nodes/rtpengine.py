@@ -1,4 +1,4 @@
-"""Runs Debian's rtpengine without a kernel module, and asks it what it has."""
+"""Runs Debian's rtpengine without its kernel module and queries it over the ng protocol."""
 
 from __future__ import annotations
 
@@ -14,13 +14,14 @@ from loadtests.machine.ports import free_port, own_host, release_port
 from loadtests.nodes.servers import wait_until
 from proxy.features.media.bencode import decoded, encoded
 
-HOST, OTHER_HOST = own_host(1), own_host(2)  # two engines of one address take the same ports
+# two relays on one address would use the same RTP ports
+HOST, OTHER_HOST = own_host(1), own_host(2)
 RTP_PORTS = (30_000, 45_000)
 _cookies = count(1)
 
 
 class Rtpengine:
-    """One media engine; `with` starts and stops it."""
+    """Context manager that starts and stops an rtpengine media relay."""
 
     def __init__(
         self, directory: Path, host: str = HOST, networks: dict[str, str] | None = None
@@ -35,12 +36,12 @@ class Rtpengine:
 
     @property
     def address(self) -> str:
-        """That of its ng protocol."""
+        """The `host:port` of the ng control protocol."""
         return f"{self.host}:{self.port}"
 
     @property
     def log(self) -> str:
-        """What it has written."""
+        """The last 6,000 characters of rtpengine's log."""
         return self.log_path.read_text(errors="replace")[-6000:]
 
     def __enter__(self) -> Self:
@@ -63,13 +64,13 @@ class Rtpengine:
         release_port(self.port)
 
     def freeze(self) -> None:
-        """Stop it, and wait until each of its threads has stopped."""
+        """Send SIGSTOP and wait until all threads have stopped."""
         assert self.process is not None
         self.process.send_signal(signal.SIGSTOP)
         os.waitid(os.P_PID, self.process.pid, os.WSTOPPED)
 
     def ask(self, command: str, timeout: float = 5.0, **more: Any) -> dict[bytes, Any] | None:
-        """What it answers; None: nothing."""
+        """Send an ng command and return the response, or None if there is none."""
         cookie = f"test{os.getpid()}-{next(_cookies)}".encode()
         with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
             sock.settimeout(timeout)
@@ -82,7 +83,7 @@ class Rtpengine:
             return found
 
     def calls(self) -> list[bytes]:
-        """Whose media it carries."""
+        """Return the Call-IDs of the calls whose media is being relayed."""
         answer = self.ask("list")
         assert answer is not None
         found: list[bytes] = answer[b"calls"]

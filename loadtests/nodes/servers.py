@@ -1,4 +1,4 @@
-"""Starts and stops a server as a black box: sipherd, or Kamailio to compare with."""
+"""Starts and stops a server as a black box: sipherd, or Kamailio for comparison."""
 
 from __future__ import annotations
 
@@ -24,23 +24,23 @@ from workers.control.client import ask
 ROOT = Path(__file__).resolve().parents[2]
 DOMAIN = "example.com"
 PATIENT = "[overload]\ntarget_ms = 1_000\nstale_ms = 32_000\n"
-DRAIN_S = 1  # what a run has left behind is nothing to wait for
+DRAIN_S = 1  # do not wait for transactions left over from a run
 RUNNING = " running udp="
-ALL_UP_S = 5.0  # after the first of its workers has answered
+ALL_UP_S = 5.0  # counted from the first worker's response
 _probes = itertools.count()
 
 
 class ServerFailed(Exception):
-    """The server did not start, did not stop, or said something it must not say."""
+    """The server failed to start or stop, or returned an unexpected error."""
 
 
 def hostport(host: str, port: int) -> str:
-    """`host:port` as SIP writes it."""
+    """Format `host:port` for SIP, with brackets around an IPv6 address."""
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
 def options_ping(host: str, port: int, timeout: float = 0.25) -> bool:
-    """Whether the server at this address answers one OPTIONS with 200 within `timeout`."""
+    """Return True if the server responds to an OPTIONS with 200 within `timeout`."""
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     own = free_port()
     try:
@@ -50,14 +50,14 @@ def options_ping(host: str, port: int, timeout: float = 0.25) -> bool:
             sock.connect((host, port))
             sock.send(_options(hostport(*sock.getsockname()[:2])))
             return sock.recv(4096).startswith(b"SIP/2.0 200")
-    except OSError:  # refused while nothing listens, or too late
+    except OSError:  # connection refused or timeout
         return False
     finally:
         release_port(own)
 
 
 def _options(name: str) -> bytes:
-    """An OPTIONS from the address `name`, unlike any other."""
+    """Build a unique OPTIONS request with `name` as its Via address."""
     probe = f"ready-{os.getpid()}-{next(_probes)}"
     return (
         f"OPTIONS sip:{DOMAIN} SIP/2.0\r\n"
@@ -68,40 +68,40 @@ def _options(name: str) -> bytes:
 
 
 class Server:
-    """One running server; `with` starts and stops it."""
+    """Context manager that starts and stops a SIP server process."""
 
     name = "server"
 
     def __init__(self, directory: Path, port: int | None = None, ipv6: bool = False) -> None:
         self.directory = directory
-        self.root = ROOT  # of the program, if it is ours
+        self.root = ROOT  # sipherd's source directory
         self.host = "127.0.0.1"
         self.port = port or free_port()
         self.ipv6 = ipv6
         self.domain = DOMAIN
         self.generator_port = 0
-        self.streams_port = 0  # of TCP, and TLS behind it; 0: UDP alone
+        self.streams_port = 0  # TCP port, with TLS on the next one; 0 for UDP only
         self.log_path = directory / f"{self.name}.log"
         self.process: subprocess.Popen[bytes] | None = None
 
     @property
     def pid(self) -> int:
-        """Process id of the root of the server's tree."""
+        """The PID of the server's root process."""
         if self.process is None:
             raise ServerFailed(f"{self.name} is not running")
         return self.process.pid
 
     @property
     def log(self) -> str:
-        """All that the server has written so far."""
+        """The server's complete log so far."""
         return self.log_path.read_text(errors="replace") if self.log_path.exists() else ""
 
     def tracebacks(self) -> int:
-        """How many exceptions the log tells of; one in a policy that was refused is no fault."""
+        """Count the exceptions in the log, not including those of a rejected policy."""
         return len(re.findall(r"^Traceback|\binternal error\b", self.log, re.MULTILINE))
 
     def command(self) -> list[str]:
-        """The command line that starts it in the foreground."""
+        """Return the command line that starts the server in the foreground."""
         raise NotImplementedError
 
     def spawn(self) -> None:
@@ -118,14 +118,14 @@ class Server:
             )
 
     def start(self, patience: float = 60.0) -> float:
-        """Start it and wait until OPTIONS is answered; returns the seconds that took."""
+        """Start the server, wait until it responds to OPTIONS, and return the seconds taken."""
         began = time.monotonic()
         self.spawn()
         self.wait_ready(began + patience)
         return time.monotonic() - began
 
     def wait_ready(self, deadline: float) -> None:
-        """Wait until OPTIONS is answered on every address; ServerFailed after `deadline`."""
+        """Wait until every address responds to OPTIONS; raise ServerFailed after `deadline`."""
         for host in (self.host, "::1") if self.ipv6 else (self.host,):
             while not options_ping(host, self.port, 0.1):
                 if self.process is None or self.process.poll() is not None:
@@ -136,7 +136,7 @@ class Server:
                 time.sleep(0.005)
 
     def stop(self, patience: float = 15.0) -> int:
-        """SIGTERM and wait; returns the exit status. One that does not end is killed."""
+        """Send SIGTERM and return the exit status; on timeout, kill and raise ServerFailed."""
         if self.process is None:
             return 0
         self.process.terminate()
@@ -150,18 +150,18 @@ class Server:
             self.process = None
 
     def kill_everything(self) -> None:
-        """SIGKILL to every process of the tree."""
+        """Send SIGKILL to all of the server's processes."""
         if self.process is not None:
             processes.kill_tree(self.pid)
             self.process.wait()
             self.process = None
 
     def freeze(self) -> None:
-        """No process of it does anything any more."""
+        """Send SIGSTOP to all of the server's processes."""
         processes.signal_tree(self.pid, signal.SIGSTOP)
 
     def thaw(self) -> None:
-        """They go on."""
+        """Send SIGCONT to all of the server's processes."""
         processes.signal_tree(self.pid, signal.SIGCONT)
 
     def __enter__(self) -> Self:
@@ -176,7 +176,7 @@ class Server:
 
 
 class Sipherd(Server):
-    """Ours, on a configuration written for the run."""
+    """A sipherd server with a configuration generated for the run."""
 
     name = "sipherd"
 
@@ -192,8 +192,9 @@ class Sipherd(Server):
         streams: dict[str, list[str]] | None = None,
     ) -> None:
         super().__init__(directory, port, ipv6)
-        self.streams = streams or {}  # addresses by transport, as [listen] has them
-        self.sheds = sheds  # else a busy machine would have calls refused that a test wants
+        self.streams = streams or {}  # addresses by transport, as in [listen]
+        # load shedding; off by default, or a busy machine would reject test calls
+        self.sheds = sheds
         self.workers = workers
         self.config_path = directory / "sipherd.toml"
         self.runtime_dir = directory / "var"
@@ -215,7 +216,7 @@ class Sipherd(Server):
         return [sys.executable, "-m", "workers", "run", "-c", str(self.config_path)]
 
     def start(self, patience: float = 60.0) -> float:
-        """As Server.start, and wait until the last of its processes is up, as its log says."""
+        """Start the server and also wait until its log reports that all processes are up."""
         before = self.log.count(RUNNING)
         took = super().start(patience)
         deadline = time.monotonic() + ALL_UP_S
@@ -226,7 +227,7 @@ class Sipherd(Server):
     def run_command(
         self, *words: str, timeout: float = 120, text: str = ""
     ) -> subprocess.CompletedProcess[str]:
-        """One `sipherd` command, with `text` as its input."""
+        """Run a `sipherd` command with `text` as its standard input."""
         environment = dict(os.environ, PYTHONPATH=str(ROOT))
         return subprocess.run(
             [sys.executable, "-m", "workers", *words],
@@ -240,7 +241,7 @@ class Sipherd(Server):
         )
 
     def ctl(self, method: str, **params: object) -> Any:
-        """As `sipherd ctl`, which would take longer to start; ServerFailed if it is refused."""
+        """Run a control command without starting `sipherd ctl`; raise ServerFailed on error."""
         try:
             answer = ask(self.runtime_dir, method, params)
         except SipherdError as error:
@@ -250,33 +251,33 @@ class Sipherd(Server):
         return answer["result"]
 
     def statistics(self, *names: str) -> dict[str, int]:
-        """Counters by `get_statistics`; a name that ends in a colon is a group."""
+        """Return counters from `get_statistics`; a name ending in a colon selects a group."""
         found: dict[str, int] = self.ctl("get_statistics", statistics=list(names))
         return found
 
     def table_check(self) -> subprocess.CompletedProcess[str]:
-        """`sipherd table check` on this server's tables."""
+        """Run `sipherd table check` on this server's tables."""
         return self.run_command("table", "check", "-c", str(self.config_path))
 
     def bindings(self, page: int = 0) -> dict[str, list[dict[str, Any]]]:
-        """Every AoR with its contacts, by `ul_dump`."""
+        """Return every AoR with its contacts, from `ul_dump`."""
         answer = self.ctl("ul_dump", **({"page": page} if page else {}))
         return {row["AOR"]: row["Contacts"] for table in answer["Domains"] for row in table["AORs"]}
 
     def cpu_by_role(self) -> dict[str, float]:
-        """Processor seconds of each kind of process."""
+        """Return the CPU seconds used by each process role."""
         return {
             role: sum(processes.cpu_seconds(pid) for pid in pids)
             for role, pids in processes.by_role(self.pid).items()
         }
 
     def workers_alive(self) -> list[int]:
-        """Process ids of the UDP workers, by `ps`-like titles below the supervisor."""
+        """Return the PIDs of the UDP workers, found by their process titles."""
         return [pid for pid in processes.children(self.pid) if "worker" in processes.title(pid)]
 
 
 class Kamailio(Server):
-    """The yardstick: as lean as a fair comparison allows."""
+    """A Kamailio server with the minimal configuration that allows a fair comparison."""
 
     name = "kamailio"
     defines: tuple[str, ...] = ()
@@ -297,13 +298,13 @@ class Kamailio(Server):
             "kamailio",
             "-DD",
             "-E",
-            "-b",  # bytes of the receive queue: what it loses, the generator's callee never repeats
+            "-b",  # receive buffer in bytes, because the generator's callee does not retransmit
             "4194304",
             "-x",
             "tlsf",
             "-X",
             "tlsf",
-            "-m",  # megabytes: with 1,024 it runs out of them after some 25,000 calls
+            "-m",  # megabytes; 1,024 are exhausted after about 25,000 calls
             "4096",
             "-M",
             "16",
@@ -316,9 +317,9 @@ class Kamailio(Server):
 
 
 def wait_for(check: Callable[[], Any], timeout_s: float = 30.0) -> Any:
-    """The first true value of `check`; that it comes is asserted.
+    """Poll `check` and return its first true value; fail an assertion on timeout.
 
-    It looks every 2 ms at first, then ever more rarely: whoever has to answer needs the processor.
+    Polling starts at 2 ms and backs off, to leave CPU time to the process being waited for.
     """
     began = time.monotonic()
     while not (value := check()):
@@ -329,7 +330,7 @@ def wait_for(check: Callable[[], Any], timeout_s: float = 30.0) -> Any:
 
 
 def wait_until(condition: Any, patience: float = 5.0, step: float = 0.02) -> bool:
-    """Poll `condition()` until it is true or `patience` seconds are over."""
+    """Poll `condition()`; return True once it holds, or False after `patience` seconds."""
     deadline = time.monotonic() + patience
     while not condition():
         if time.monotonic() > deadline:
@@ -339,6 +340,6 @@ def wait_until(condition: Any, patience: float = 5.0, step: float = 0.02) -> boo
 
 
 def json_line(text: str | Sequence[str]) -> Any:
-    """The last line of a program's output that is a JSON object."""
+    """Parse the last line of a program's output that is a JSON object."""
     lines = text.splitlines() if isinstance(text, str) else text
     return next(json.loads(line) for line in reversed(lines) if line.startswith("{"))

@@ -1,4 +1,4 @@
-"""A real node with a database."""
+"""A real sipherd node with database storage."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from workers.control.client import ask
 
 
 class Node(WarmServer):
-    """One sipherd with `[storage]` settings."""
+    """A sipherd server with `[storage]` settings."""
 
     def __init__(self, folder: Path, storage: str, more: str = "") -> None:
         super().__init__(folder, "")

@@ -1,9 +1,10 @@
-"""Programs from one process that has everything loaded, so that a start costs no imports.
+"""A fork server that starts programs quickly, because its modules are already imported.
 
-    python -m loadtests.nodes.warm_start   told by lines of JSON what to load, to start and to await
+`python -m loadtests.nodes.warm_start` reads JSON lines that tell it to load a module, start a
+program or wait for one.
 
-Each is a fork that goes on as `python WORD…` would. The orders of `call_faults`, if there are any,
-hold from there on: what an interpreter does while it loads modules is not our doing.
+Each program is a fork that continues like `python WORD…`. Faults from `call_faults` apply only from
+that point, so the interpreter's own module loading is not tested.
 """
 
 from __future__ import annotations
@@ -35,12 +36,12 @@ from loadtests.nodes.servers import ROOT, ServerFailed, Sipherd, wait_for
 from workers.control.client import ask
 from workers.system.pure_python import choose_form
 
-PATIENCE_S = 30.0  # nothing is wrong with a machine that is busy with something else
+PATIENCE_S = 30.0  # generous, because the machine may be busy
 START_S = 90.0  # a program may have to be compiled first
 
 
 def main() -> None:
-    """Start what is asked for and say its process number, or say how a process has ended."""
+    """Serve requests on stdin: start a program and print its PID, or print an exit status."""
     choose_form()
     from workers import cli, start  # noqa: F401
     from workers.settings.policy_script import compile_script, run_script
@@ -49,13 +50,15 @@ def main() -> None:
 
     for path in ROOT.glob("workers/*/process.py"):
         import_module(f"workers.{path.parent.name}.process")
-    for section in Section.__subclasses__():  # which else build their checks at the first use
+    for section in Section.__subclasses__():  # otherwise validators are built on first use
         section.model_rebuild()
-    policy = ROOT / "conf/routing.py"  # to check one takes what is known of all that it may call
+    # checking a policy once loads the API information that checks need
+    policy = ROOT / "conf/routing.py"
     code = compile_script(policy)
     refuse_forgotten(code, run_script(code, policy), policy)
     faulthandler.register(signal.SIGVTALRM)
-    setproctitle("warm start")  # where titles go is found out once, by the first environment
+    # setproctitle locates the title area once, from the initial environment
+    setproctitle("warm start")
     gc.freeze()
     for line in sys.stdin:
         asked = json.loads(line)
@@ -70,7 +73,7 @@ def main() -> None:
 
 
 def be_program(asked: dict[str, Any]) -> None:
-    """Become what was asked for; does not return."""
+    """Run the requested program in this forked process. Never returns."""
     status = 1
     try:
         log = os.open(asked["log"], os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o644)
@@ -92,7 +95,7 @@ def be_program(asked: dict[str, Any]) -> None:
 
 
 def run(words: list[str]) -> int:
-    """What `python WORD…` does, of which `-m workers` is loaded."""
+    """Run the equivalent of `python WORD…`; `-m workers` uses the preloaded modules."""
     sys.orig_argv = [sys.executable, *words]
     if words[:2] == ["-m", "workers"]:
         from workers import cli
@@ -106,7 +109,7 @@ def run(words: list[str]) -> int:
 
 
 def mean_these(who: str) -> None:
-    """Let the orders hold for the server alone, or for its children."""
+    """Apply injected faults to this process ("itself") or to its "children"."""
     pid = os.getpid()
     chosen = {"itself": (pid, pid), "children": (pid + 1, call_faults.LAST)}
     if who:
@@ -114,7 +117,7 @@ def mean_these(who: str) -> None:
 
 
 class WarmProcess:
-    """A program that was started so, as subprocess.Popen shows one."""
+    """A program started by the fork server, with the interface of subprocess.Popen."""
 
     def __init__(self, starter: WarmStarter, pid: int) -> None:
         self.pid = pid
@@ -123,11 +126,11 @@ class WarmProcess:
         self._fd = os.pidfd_open(pid)
 
     def poll(self) -> int | None:
-        """Its exit status, or None while it runs."""
+        """Return the exit status, or None while the process is running."""
         return self._look(0.0)
 
     def wait(self, timeout: float | None = None) -> int:
-        """Its exit status, waited for."""
+        """Wait for the process and return its exit status."""
         status = self._look(timeout)
         if status is None:
             raise subprocess.TimeoutExpired(f"process {self.pid}", timeout or 0.0)
@@ -143,21 +146,21 @@ class WarmProcess:
         return self.returncode
 
     def send_signal(self, number: int) -> None:
-        """Tell it, if there is anybody to tell."""
+        """Send a signal to the process if it is still running."""
         if self.poll() is None:
             os.kill(self.pid, number)
 
     def terminate(self) -> None:
-        """SIGTERM."""
+        """Send SIGTERM."""
         self.send_signal(signal.SIGTERM)
 
     def kill(self) -> None:
-        """SIGKILL."""
+        """Send SIGKILL."""
         self.send_signal(signal.SIGKILL)
 
 
 class WarmStarter:
-    """The process that starts programs."""
+    """Client of the fork server, which starts programs with preloaded modules."""
 
     def __init__(self, environment: Mapping[str, str]) -> None:
         self._process = subprocess.Popen(
@@ -178,22 +181,22 @@ class WarmStarter:
         environment: Mapping[str, str] | None = None,
         who: str = "",
     ) -> WarmProcess:
-        """Start `python WORD…`, which writes to `log`; without an environment, in this one's."""
+        """Start `python WORD…` with output to `log`; by default it inherits the environment."""
         asked = {"words": [*words], "log": str(log), "environment": environment, "who": who}
         return WarmProcess(self, self.say(asked))
 
     def load(self, module: str) -> None:
-        """Have a module ready that many of the next programs need, such as a database's driver."""
+        """Preload a module that later programs need, such as a database driver."""
         self.say({"load": module})
 
     def say(self, asked: Mapping[str, object]) -> int:
-        """Ask for something, and the answer."""
+        """Send a request to the fork server and return its integer result."""
         self._to.write(json.dumps(asked).encode() + b"\n")
         self._to.flush()
         return int(self._from.readline())
 
     def close(self) -> None:
-        """End the process; whatever it has started should have ended before."""
+        """Stop the fork server. The programs it started should have exited already."""
         self._to.close()
         self._process.wait(10)
         self._from.close()
@@ -201,14 +204,14 @@ class WarmStarter:
 
 @functools.cache
 def starter() -> WarmStarter:
-    """The one of this process, for as long as it lives."""
+    """Return this process's shared fork server, starting it on first use."""
     made = WarmStarter({})
     atexit.register(made.close)
     return made
 
 
 class WarmServer:
-    """A server by such a start, on a file of settings; the same folder may be started again."""
+    """A server started by the fork server from a settings file. It can be restarted."""
 
     def __init__(self, folder: Path, settings: str) -> None:
         self.folder, self.port = folder, free_port()
@@ -218,28 +221,28 @@ class WarmServer:
 
     @property
     def runtime(self) -> Path:
-        """Its runtime_dir."""
+        """The server's `runtime_dir`."""
         return self.folder / "var"
 
     @property
     def log(self) -> str:
-        """All that it has said."""
+        """The server's complete log so far."""
         return self.log_path.read_text() if self.log_path.exists() else ""
 
     @property
     def pid(self) -> int:
-        """The supervisor."""
+        """The supervisor's PID."""
         assert self.process is not None
         return self.process.pid
 
     def launch(self) -> Self:
-        """Start it, and do not wait."""
+        """Start the server without waiting for it."""
         words = ["-m", "workers", "run", "-c", str(self.file)]
         self.process = starter().start(words, self.log_path)
         return self
 
     def start(self) -> Self:
-        """Start it, until it runs."""
+        """Start the server and wait until it is running."""
         before = self.log.count(" running ")
         self.launch()
         up = lambda: self.log.count(" running ") > before or self.status() is not None  # noqa: E731
@@ -248,27 +251,27 @@ class WarmServer:
         return self
 
     def status(self) -> int | None:
-        """How it has ended; None while it runs."""
+        """Return the exit status, or None while the server is running."""
         assert self.process is not None
         return self.process.poll()
 
     def wait(self, timeout_s: float = PATIENCE_S) -> int:
-        """How it ends."""
+        """Wait for the server to exit and return its exit status."""
         assert self.process is not None
         return self.process.wait(timeout_s)
 
     def signal(self, number: int) -> None:
-        """Tell the supervisor, if it is there."""
+        """Send a signal to the supervisor if it is still running."""
         assert self.process is not None
         self.process.send_signal(number)
 
     def stop(self) -> int:
-        """SIGTERM, and the exit status."""
+        """Send SIGTERM and return the exit status."""
         self.signal(signal.SIGTERM)
         return self.wait()
 
     def kill(self) -> None:
-        """End the supervisor, and all of its children with it, at once."""
+        """Kill the supervisor and wait until all its children have exited."""
         members = processes.tree(self.pid)
         self.signal(signal.SIGCONT)
         self.signal(signal.SIGKILL)
@@ -276,19 +279,19 @@ class WarmServer:
         wait_for(lambda: not any(map(processes.alive, members)))
 
     def cleanup(self) -> None:
-        """Leave nothing running."""
+        """Kill the server if it is still running."""
         if self.process is not None and self.status() is None:
             self.kill()
 
     def ctl(self, method: str, *values: Any, **params: Any) -> Any:
-        """A command's result."""
+        """Run a control command, assert that it succeeds, and return its result."""
         answer = ask(self.runtime, method, list(values) or params)
         assert "error" not in answer, answer
         return answer["result"]
 
 
 class WarmSipherd(Sipherd):
-    """A server by such a start."""
+    """A `Sipherd` started by the fork server."""
 
     def __init__(self, starter: WarmStarter, directory: Path, settings: str, port: int) -> None:
         super().__init__(directory, port=port, capacity=1_000, settings=settings)
@@ -297,26 +300,26 @@ class WarmSipherd(Sipherd):
 
     @property
     def pid(self) -> int:
-        """The supervisor."""
+        """The supervisor's PID, or 0 before the start."""
         return self.warm.pid if self.warm else 0
 
     @property
     def exit_status(self) -> int | None:
-        """How it has ended, if somebody has looked."""
+        """The exit status, or None if no exit has been detected yet."""
         return self.warm.returncode if self.warm else None
 
     def begin(self, who: str = "") -> None:
-        """Start it, and do not wait."""
+        """Start the server without waiting for it."""
         self.warm = self._starter.start(self.command()[1:], self.log_path, who=who)
 
     def has_ended(self, patience_s: float = 0.0) -> bool:
-        """Whether it has, or does so in time."""
+        """Return True if the server has exited or exits within `patience_s`."""
         with suppress(subprocess.TimeoutExpired):
             return self.warm is not None and self.warm.wait(patience_s) is not None
         return False
 
     def is_up(self, patience_s: float) -> bool:
-        """Whether it comes to run; False when it ends or takes too long."""
+        """Wait until the server is running; return False if it exits or times out."""
         deadline = time.monotonic() + patience_s
         while f"supervisor[{self.pid}]: running" not in self.log:
             if self.has_ended() or time.monotonic() > deadline:
@@ -325,12 +328,12 @@ class WarmSipherd(Sipherd):
         return True
 
     def signal(self, number: int) -> None:
-        """Tell the supervisor."""
+        """Send a signal to the supervisor."""
         if self.warm is not None:
             self.warm.send_signal(number)
 
     def finish(self, patience_s: float = 20.0) -> int:
-        """TERM, and the exit status; ServerFailed when it does not end."""
+        """Send SIGTERM and return the exit status; raise ServerFailed on timeout."""
         self.signal(signal.SIGTERM)
         if not self.has_ended(patience_s):
             self.put_down()
@@ -339,7 +342,7 @@ class WarmSipherd(Sipherd):
         return self.exit_status
 
     def put_down(self) -> None:
-        """kill -9 to the supervisor; the kernel ends its children."""
+        """Kill the supervisor with SIGKILL; the kernel then kills its children."""
         members = processes.tree(self.pid)
         self.signal(signal.SIGKILL)
         self.has_ended(10)

@@ -1,1 +1,1 @@
-"""Telephones that register and call, and what they say on the wire."""
+"""Simulated phones that register and call, and the SIP messages they send."""

@@ -1,7 +1,6 @@
-"""Telephones in asyncio that keep to RFC 3261's timers: what a lost datagram costs is a repetition.
+"""Asyncio user agents that follow the RFC 3261 timers and retransmit lost datagrams.
 
-Nothing here gives up before 64*T1 (32 s), as real telephones do not; so whatever fails, failed
-although the telephone did all it could.
+Like real phones, they do not give up before 64*T1 (32 s), so a failure is never the phone's fault.
 """
 
 from __future__ import annotations
@@ -30,13 +29,13 @@ from loadtests.phones.wire import (
     respond,
 )
 
-PATIENCE = 20  # how often in a row a telephone lets itself be told to come again
+PATIENCE = 20  # consecutive REGISTER retries, for example after 503
 _numbers = itertools.count(1)
 
 
 @dataclass
 class Tally:
-    """What a run did, and what went wrong in it."""
+    """The counters and failures of a run."""
 
     registered: int = 0
     unregistered: int = 0
@@ -52,16 +51,16 @@ class Tally:
 
 
 def answer_within(line: Line, packet: Packet, is_up: bool) -> None:
-    """Agree to a request if there is the call that it belongs to."""
+    """Respond to a request with 200 if its call is up, otherwise with 481."""
     if not packet.status and packet.method != "ACK":
         status, body = "200 OK" if is_up else "481 No Such Call", SDP * (packet.method == "INVITE")
         line.send(respond(line, packet, status, packet.get("call-id"), body))
 
 
 class Registrant:
-    """One address of record with one contact; knows what the registrar has confirmed.
+    """A user agent with one AoR and one contact that tracks what the registrar confirmed.
 
-    A stubborn one begins anew after 32 seconds without an answer; else that is a failure.
+    With `is_stubborn` it retries after a 32 s timeout; otherwise the timeout is a failure.
     """
 
     def __init__(
@@ -75,11 +74,11 @@ class Registrant:
     ) -> None:
         self.is_stubborn, self.login = is_stubborn, login or Credentials(user, "")
         self.user, self.line, self.tally, self.domain = user, line, tally, domain
-        self.bound: bool | None = False  # None: asked, and never answered
+        self.bound: bool | None = False  # None: unknown, the last REGISTER failed
         self.restart()
 
     def restart(self) -> None:
-        """Know nothing of before."""
+        """Simulate a reboot: use a new Call-ID and reset the CSeq and the challenge."""
         self.call_id = f"reg-{self.user}-{next(_numbers)}@{self.line.address}"
         self.cseq = 0
         self.login.challenge = {}
@@ -89,9 +88,9 @@ class Registrant:
         return f"sip:{self.user}@{self.line.address}"
 
     async def register(self, expires: int) -> None:
-        """REGISTER until answered; `bound` is what the 200 said.
+        """Register, retrying as needed, and set `bound` to the state that the 200 confirms.
 
-        A server that cannot keep its promise just now says 503 and when to come again (§20.33).
+        A server that cannot store the binding at the moment sends 503 with Retry-After (§20.33).
         """
         answer = await self.ask(expires)
         for _ in range(PATIENCE):
@@ -120,7 +119,7 @@ class Registrant:
     async def ask(
         self, expires: int, patience: float = GIVE_UP, to: tuple[str, int] | None = None
     ) -> Packet | None:
-        """One REGISTER, and another one if that needs a password; its final answer."""
+        """Send a REGISTER, again with credentials if challenged; return the final response."""
         address, uri = f"<sip:{self.user}@{self.domain}>", f"sip:{self.domain}"
         for is_last in (False, True):
             self.cseq += 1
@@ -136,24 +135,24 @@ class Registrant:
 
 
 class Incoming:
-    """A call as its callee sees it."""
+    """The callee's state of one call."""
 
     def __init__(self, invite: Packet) -> None:
         self.invite, self.id = invite, invite.get("call-id")
         self.kind = self.id.partition("-")[0]
-        self.last = ""  # what is said when the INVITE comes again
+        self.last = ""  # response to resend for a retransmitted INVITE
         self.acked, self.over = asyncio.Event(), asyncio.Event()
 
     @property
     def rings(self) -> bool:
-        """Whether it has no final answer yet."""
+        """Whether the last response sent was provisional."""
         return self.last.startswith("SIP/2.0 1")
 
 
 class Callee:
-    """Answers whatever call comes to its line, by the server side's timers."""
+    """A UAS that handles every call on its line and follows the server transaction timers."""
 
-    ends: tuple[int, ...] = (200,)  # what a BYE of ours may come to
+    ends: tuple[int, ...] = (200,)  # acceptable statuses for the callee's BYE
 
     def __init__(self, line: Line, tally: Tally, chance: random.Random) -> None:
         self.line, self.tally, self.chance = line, tally, chance
@@ -162,7 +161,7 @@ class Callee:
         line.stranger = self.handle
 
     def handle(self, packet: Packet) -> None:
-        """A request, or an answer that comes again."""
+        """Handle an incoming request or a retransmitted response."""
         call = self.calls.get(packet.get("call-id"))
         if packet.method == "INVITE" and not (packet.status or packet.tag("to")):
             self.invited(packet, call)
@@ -179,7 +178,7 @@ class Callee:
             self.run(self.insist(call, "487 Request Terminated"))
 
     def invited(self, packet: Packet, call: Incoming | None) -> None:
-        """A call, or its INVITE again, or by another way."""
+        """Handle an initial INVITE: a new call, a retransmission or a merged request."""
         if call is None:
             call = self.calls[packet.get("call-id")] = Incoming(packet)
             self.ring(call)
@@ -195,12 +194,12 @@ class Callee:
         self.line.send(call.last)
 
     async def decide(self, call: Incoming) -> None:
-        """Do what the first word of the Call-ID says."""
+        """Answer the call or reject it as busy, according to the first word of the Call-ID."""
         await asyncio.sleep(self.chance.uniform(0.02, 0.6))
         await self.insist(call, "486 Busy Here" if call.kind == "busy" else "200 OK")
 
     async def insist(self, call: Incoming, status: str = "200 OK") -> None:
-        """Send a final response again and again until its ACK comes (timers G and H)."""
+        """Send a final response and retransmit it until the ACK arrives (timers G and H)."""
         body = SDP if status.startswith("2") else ""
         call.last = final = respond(self.line, call.invite, status, call.id, body)
         timers = Timers(time.monotonic())
@@ -222,7 +221,7 @@ class Callee:
         task.add_done_callback(self.tasks.discard)
 
     async def hang_up(self, call: Incoming) -> None:
-        """BYE along the recorded route, from the callee's side; the caller's may cross it."""
+        """Send the callee's BYE along the route set. It may cross the caller's BYE."""
         text = Dialog.of_callee(call.invite, call.id).request(self.line, "BYE")
         answer = await Inquiry(self.line, text).final()
         if not call.over.is_set() and (answer is None or answer.status not in self.ends):
@@ -230,9 +229,10 @@ class Callee:
 
 
 class Call:
-    """One call from one of our lines to a registered callee, to its very end."""
+    """An outgoing call to a registered callee, from INVITE to the end."""
 
-    statuses: ClassVar = {"answer": 200, "busy": 486, "cancel": 487, "away": 480}  # by kind
+    # expected final status per call kind
+    statuses: ClassVar = {"answer": 200, "busy": 486, "cancel": 487, "away": 480}
 
     def __init__(
         self,
@@ -250,21 +250,21 @@ class Call:
         uri, us = f"sip:{user}@{domain}", f"<sip:{self.login.user}@{domain}>;tag=c{next(_numbers)}"
         self.dialog = Dialog(self.call_id, us, f"<{uri}>", uri)
         self.in_setup = self.is_over = False
-        self.hung_up = asyncio.Event()  # by the other side
+        self.hung_up = asyncio.Event()  # by the remote party
         self.ack = ""
         self.inquiry = self.invite()
-        self.repeated = 0  # by all requests but the last INVITE
+        self.repeated = 0  # retransmissions of all requests except the latest INVITE
         line.owners[self.call_id] = self.handle
 
     def invite(self) -> Inquiry:
-        """Begin the call, or change it."""
+        """Create the client transaction for the initial INVITE or a re-INVITE."""
         extra = f"Contact: <sip:{self.login.user}@{self.line.address}>\r\n"
         if "tag=" not in self.dialog.theirs:
             extra += self.login.line("INVITE", self.dialog.target, self.call_id)
         return Inquiry(self.line, self.dialog.request(self.line, "INVITE", 0, extra, SDP))
 
     def handle(self, packet: Packet) -> None:
-        """A request of the other side, or an answer that comes again."""
+        """Handle a request from the remote party or a retransmitted response."""
         answer_within(self.line, packet, not self.is_over)
         if packet.method == "BYE" and not packet.status:
             self.hung_up.set()
@@ -275,7 +275,7 @@ class Call:
         self.tally.failures.append(f"call {self.call_id}: {what}")
 
     async def run(self) -> None:
-        """The whole call; failures are in the tally."""
+        """Run the whole call and record failures in the tally."""
         self.in_setup = True
         try:
             await self.place()
@@ -286,18 +286,18 @@ class Call:
 
     @property
     def has_repeated(self) -> bool:
-        """Whether anything has been lost, or was answered late."""
+        """Whether any request of the call had to be retransmitted."""
         return self.inquiry.repeated + self.repeated > 0
 
     async def place(self) -> None:
-        """Call, and do what the kind of the call wants."""
+        """Send the INVITE and continue according to the call's kind."""
         self.inquiry.send()
         if self.kind == "cancel" and not await self.cancel():
             return
         await self.settle()
 
     async def hear(self, wanted: int = 200, patience: float = 2 * GIVE_UP) -> Packet | None:
-        """The next answer with at least this status, after another INVITE if that is challenged."""
+        """Return the next response with status >= `wanted`, authenticating if challenged."""
         answer = await self.inquiry.next(wanted, patience)
         if answer is not None and self.dialog.cseq == 1 and self.login.learn(answer):
             self.refuse(answer)
@@ -309,7 +309,7 @@ class Call:
         return answer
 
     async def connect(self, rings: Callable[[], None] = lambda: None) -> int:
-        """Call somebody until there is a final answer; its status, 0 for none."""
+        """Send the INVITE, ACK the final response and return its status, or 0 on timeout."""
         self.inquiry.send()
         answer = await self.hear(180)
         rings()
@@ -324,7 +324,7 @@ class Call:
         return answer.status
 
     async def settle(self, patience: float = 2 * GIVE_UP) -> None:
-        """Wait for the final answer, and go on as it says."""
+        """Wait for the final response and continue the call accordingly."""
         final = await self.hear(200, patience)
         if final is None:
             self.fail("no final answer")
@@ -338,7 +338,7 @@ class Call:
             self.tally.cancelled += self.kind != "busy"
 
     def refuse(self, final: Packet) -> None:
-        """ACK a failure hop by hop."""
+        """Send the hop-by-hop ACK for a failure response."""
         self.ack = hop_by_hop(self.line, "ACK", self.inquiry.text, final.get("to"))
         self.line.send(self.ack)
 
@@ -350,7 +350,10 @@ class Call:
         return await self.ask("CANCEL") == 200
 
     async def ask(self, method: str, *others: int) -> int:
-        """Send a request of the call; its status. A failure is what is neither 200 nor another."""
+        """Send a request in this call and return its status, or 0 on timeout.
+
+        Any status other than 200 or one of `others` is recorded as a failure.
+        """
         self.is_over = self.is_over or method in ("BYE", "CANCEL")
         self.dialog.cseq += method != "CANCEL"
         if method == "INVITE":
@@ -368,7 +371,7 @@ class Call:
         return answer.status if answer else 0
 
     async def stay(self) -> None:
-        """The conversation."""
+        """Wait for the duration of the conversation."""
         await asyncio.sleep(self.chance.uniform(0.0, 0.4))
 
     def acknowledge(self, answer: Packet) -> None:
@@ -379,7 +382,7 @@ class Call:
         self.in_setup = False
 
     async def talk(self, final: Packet) -> None:
-        """Talk a little, and hang up."""
+        """ACK the 2xx, stay in the call briefly, and send BYE."""
         self.acknowledge(final)
         await self.stay()
         if await self.ask("BYE") == 200:

@@ -1,4 +1,4 @@
-"""What a telephone proves with who it is."""
+"""Digest authentication for the simulated phones."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ _PARAMETER = re.compile(r'(\w+)\s*=\s*(?:"((?:[^"\\]|\\.)*)"|([^\s,]+))')
 
 
 class Credentials:
-    """What a telephone answers challenges with (RFC 8760): SHA-256 or MD5, qop auth."""
+    """A phone's digest credentials (RFC 8760): SHA-256 or MD5, with qop=auth."""
 
     def __init__(self, user: str, password: str) -> None:
         self.user, self.password = user, password
@@ -21,7 +21,7 @@ class Credentials:
         self.field = "Authorization"
 
     def learn(self, answer: Packet, choice: int = 0) -> bool:
-        """Take a challenge of a 401 or 407, of those that we can answer; whether there is one."""
+        """Store a supported challenge from a 401 or 407; return False if there is none."""
         if answer.status not in (401, 407):
             return False
         proxy = answer.status == 407
@@ -37,7 +37,7 @@ class Credentials:
         return bool(known)
 
     def line(self, method: str, uri: str, cnonce: str) -> str:
-        """The header field for one more request, empty before the first challenge."""
+        """Return the authorization header for the next request, or "" before any challenge."""
         if not self.challenge:
             return ""
         self.count += 1

@@ -1,4 +1,4 @@
-"""Telephones whose server changes in the middle of a call."""
+"""Phones whose server fails over in the middle of a call."""
 
 from __future__ import annotations
 
@@ -11,20 +11,20 @@ from loadtests.phones.wire import Line, Packet
 
 RINGING = ("answered", "repeated", "unheard", "cancelled")
 ENDING = ("ended", "hanging", "operator")
-KINDS = {  # of so many calls each; a third of them are being set up when the node dies
-    "caller": 2,  # hangs up
-    "callee": 1,  # hangs up
-    "reinvite": 1,  # changes the session, then hangs up
-    "unacked": 1,  # the ACK of its answer comes by the other node
-    "forever": 1,  # ended by its lifetime
-    "pinged": 1,  # by both nodes; then hangs up
-    "ended": 1,  # hung up just before the node dies
-    "hanging": 1,  # the same, but its BYE is answered only later
-    "operator": 1,  # ended just before the node dies, by a command that the other one gets
-    "answered": 2,  # rings, is answered
-    "repeated": 1,  # rings, and its INVITE comes again by the other node
-    "unheard": 1,  # does not even ring before
-    "cancelled": 1,  # rings, is cancelled
+KINDS = {  # call kind -> weight; a third are being set up when the node fails
+    "caller": 2,  # the caller hangs up
+    "callee": 1,  # the callee hangs up
+    "reinvite": 1,  # sends a re-INVITE, then hangs up
+    "unacked": 1,  # the ACK for the 2xx goes via the other node
+    "forever": 1,  # ended by the dialog lifetime
+    "pinged": 1,  # pinged by both nodes, then hangs up
+    "ended": 1,  # hangs up just before the node fails
+    "hanging": 1,  # like "ended", but the response to the BYE comes later
+    "operator": 1,  # ended just before the node fails, by a command to the other node
+    "answered": 2,  # ringing, answered after the failover
+    "repeated": 1,  # ringing; the INVITE is retransmitted via the other node
+    "unheard": 1,  # not even ringing before the failover
+    "cancelled": 1,  # ringing, cancelled after the failover
 }
 REASONS = {
     "callee": ("Upstream BYE", 200),
@@ -36,25 +36,25 @@ BY_CALLER = ("Downstream BYE", 200)
 
 
 class Moment:
-    """What the telephones wait for."""
+    """The phases of a failover, as events that the phones wait for."""
 
     def __init__(self) -> None:
-        self.leaving = asyncio.Event()  # the node is about to die
+        self.leaving = asyncio.Event()  # the node is about to fail
         self.moved = asyncio.Event()
         self.release = asyncio.Event()
 
 
 class Numbers:
-    """The CSeqs of requests inside dialogs, which must not fall (RFC 3261 §12.2.2)."""
+    """Checks that the CSeq of in-dialog requests never decreases (RFC 3261 §12.2.2)."""
 
     def __init__(self) -> None:
         self.last: dict[str, int] = {}
         self.seen: set[tuple[str, str]] = set()
 
     def rise(self, packet: Packet, tally: Tally) -> bool:
-        """Whether a request is in order; a failure of the run if not."""
+        """Return True if a request's CSeq is in order; otherwise record a failure."""
         if (packet.method, packet.branch) in self.seen:
-            return True  # the same again, from a node that has yet to hear of the answer
+            return True  # retransmission from a node that has not seen the response yet
         self.seen.add((packet.method, packet.branch))
         call, number = packet.get("call-id"), int(packet.get("cseq").split()[0])
         if number < self.last.get(call, 0):
@@ -65,7 +65,7 @@ class Numbers:
 
 
 class Phone(Callee):
-    """A callee that does what the Call-ID's first word says."""
+    """A callee whose behaviour is selected by the first word of the Call-ID."""
 
     def __init__(self, line: Line, tally: Tally, chance: random.Random, moment: Moment) -> None:
         super().__init__(line, tally, chance)
@@ -73,7 +73,7 @@ class Phone(Callee):
         self.numbers = Numbers()
 
     def handle(self, packet: Packet) -> None:
-        if packet.tag("to") and packet.method != "ACK":  # within a call
+        if packet.tag("to") and packet.method != "ACK":  # in-dialog request
             is_hanging = packet.get("call-id").startswith("hanging")
             if packet.method == "BYE" and is_hanging and not self.moment.moved.is_set():
                 return
@@ -101,7 +101,7 @@ class Phone(Callee):
 
 
 class Caller(Call):
-    """A call whose kind says what becomes of it."""
+    """An outgoing call whose `kind` selects its behaviour during the failover."""
 
     statuses: ClassVar = {"cancelled": 487}
 
@@ -109,7 +109,7 @@ class Caller(Call):
         super().__init__(line, user, kind, phone.tally, phone.chance)
         self.moment, self.phone = phone.moment, phone
         self.numbers = Numbers()
-        self.is_there = asyncio.Event()  # rings, or is up: ready for the failover
+        self.is_there = asyncio.Event()  # ringing or established: ready for the failover
         self.is_up = False
 
     def handle(self, packet: Packet) -> None:
@@ -152,7 +152,7 @@ class Caller(Call):
         self.is_up = False
 
     async def wait_for_the_end(self) -> None:
-        """The other side hangs up, or the server both."""
+        """Wait for a BYE from the callee, or for the server's BYE to both parties."""
         try:
             await asyncio.wait_for(self.hung_up.wait(), 60.0)
         except TimeoutError:

@@ -1,4 +1,4 @@
-"""Builds the generators in C, and runs generator.c against a server."""
+"""Builds the C load generators and runs generator.c against a server."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ HEADERS = (HERE / "sip_load.h", HERE.parents[1] / "proxy" / "sip" / "hashes.h")
 
 
 def build(name: str = "generator") -> Path:
-    """The compiled program `name`.c, built once per version of its source."""
+    """Compile `name`.c, once per version of its source, and return the binary's path."""
     source = HERE / f"{name}.c"
     sources = b"".join(path.read_bytes() for path in (source, *HEADERS))
     mark = hashlib.sha256(sources).hexdigest()[:16]
@@ -25,7 +25,7 @@ def build(name: str = "generator") -> Path:
     folder.mkdir(exist_ok=True)
     binary = folder / f"{name}-{mark}"
     if not binary.exists():
-        unfinished = binary.with_suffix(f".{os.getpid()}")  # others may build it as well
+        unfinished = binary.with_suffix(f".{os.getpid()}")  # other processes may be building it too
         subprocess.run(
             ["cc", "-O2", "-Wall", "-Wextra", "-Werror", "-o", str(unfinished), str(source)],
             check=True,
@@ -35,7 +35,7 @@ def build(name: str = "generator") -> Path:
 
 
 def local_ports(server: Server) -> int:
-    """The generator's first port: the same for a server's life, or each run would add contacts."""
+    """Return the generator's first port, fixed per server so that runs do not add contacts."""
     if not server.generator_port:
         server.generator_port = free_port(2)
     return server.generator_port
@@ -44,7 +44,7 @@ def local_ports(server: Server) -> int:
 def generate(
     server: Server, mode: str, *options: object, timeout: float = 180, strict: bool = True
 ) -> dict[str, Any]:
-    """One run of the generator; its JSON. If `strict`, raises when an operation failed."""
+    """Run the generator and return its JSON result. With `strict`, raise on any failure."""
     done = subprocess.run(
         [
             str(build()),

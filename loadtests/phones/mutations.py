@@ -1,4 +1,4 @@
-"""Good messages of our own, and a seeded way to spoil them."""
+"""Valid SIP message templates and a seeded mutator for fuzzing."""
 
 from __future__ import annotations
 
@@ -100,7 +100,7 @@ COMPACT = {
 def message(
     method: str, user: str, local: str, extra: str = "", body: bytes = b"", uri: str = ""
 ) -> bytes:
-    """One good request; its Call-ID, branch, tag and CSeq hold the mark."""
+    """Build a valid request template with `MARK` in its Call-ID, branch, tag and CSeq."""
     aor, mark = f"sip:{user}@{DOMAIN}", MARK.decode()
     kind = "Content-Type: application/sdp\r\n" if body else ""
     target = uri or (f"sip:{DOMAIN}" if method in {"REGISTER", "OPTIONS"} else aor)
@@ -113,12 +113,12 @@ def message(
 
 
 def numbered(template: bytes, number: int) -> bytes:
-    """A message of its own from a template."""
+    """Make a unique message from a template by replacing `MARK` with a number."""
     return template.replace(MARK, b"%08d" % (10_000_000 + number))
 
 
 def corpus(local: str, server: str) -> list[bytes]:
-    """A template of every kind of message, all good."""
+    """Return a valid template for every kind of message."""
     mark = MARK.decode()
     contact = f"Contact: <sip:mutant@{local}>\r\n"
     many = (
@@ -154,7 +154,7 @@ def corpus(local: str, server: str) -> list[bytes]:
 
 
 class Mutator:
-    """Spoils messages; the same seed spoils them the same way."""
+    """A message fuzzer. The same seed produces the same mutations."""
 
     def __init__(self, seed: int) -> None:
         self.chance = random.Random(seed)
@@ -179,7 +179,7 @@ class Mutator:
         ]
 
     def mutate(self, data: bytes, other: bytes) -> bytes:
-        """One to four changes; sometimes spliced with another message first."""
+        """Apply one to four mutations to a message, sometimes after splicing in `other`."""
         chance = self.chance
         found: bytes | bytearray = data
         if chance.random() < 0.08:
@@ -277,7 +277,7 @@ HOSTS = re.compile(rb"(?i)sips?:([^\s;>,?\"]*)|/udp\s+([^\s;,]+)|(?:maddr|receiv
 
 
 def stays_here(data: bytes) -> bool:
-    """Whether every host this message names is ours: for runs without a network of their own."""
+    """Return True if a message names only local test hosts, for runs without isolation."""
     for groups in HOSTS.findall(data):
         host = next((group for group in groups if group), b"").rpartition(b"@")[2]
         name = host.rpartition(b":")[0] or host

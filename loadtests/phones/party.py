@@ -1,4 +1,4 @@
-"""Telephones that answer by themselves and repeat what is not answered, as real ones do."""
+"""Threaded user agents that respond automatically and retransmit like real phones."""
 
 from __future__ import annotations
 
@@ -22,13 +22,13 @@ from proxy.streams.framing import Framer
 PATIENCE_S = 20.0
 REALM = "carrier"
 Seen = Callable[[Packet], None]
-Way = Callable[[bytes], object]  # back to where a message comes from
+Way = Callable[[bytes], object]  # sends data back to a message's source
 
 
 class Switch:
-    """A socket and its thread. Each message is for the party that it names, or for a carrier.
+    """A UDP socket and thread that dispatch each message to the addressed party or carrier.
 
-    What nobody has asked for goes to where the last message came from, at first to `server`.
+    Messages are sent to the source of the last message received, initially to `server`.
     """
 
     transport = "UDP"
@@ -40,11 +40,11 @@ class Switch:
         self.address = f"{host}:{self.port}"
         self.way: Way = lambda data: self.sock.sendto(data, server)
         self.parties: dict[str, Party] = {}
-        self.open: dict[tuple[str, ...], tuple[str, Way]] = {}  # what is sent until it is answered
+        self.open: dict[tuple[str, ...], tuple[str, Way]] = {}  # messages being retransmitted
         self.start()
 
     def start(self) -> None:
-        """Be there, from now on."""
+        """Open the socket and start the receiving thread."""
         self.sock = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
         self.sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, BUFFER)
         self.sock.bind((self.host, self.port))
@@ -54,7 +54,7 @@ class Switch:
         self.thread.start()
 
     def close(self) -> None:
-        """All are gone."""
+        """Stop the thread and close the socket."""
         self.ended = True
         self.thread.join()
         self.sock.close()
@@ -64,12 +64,12 @@ class Switch:
             (way or self.way)(text.encode())
 
     def insist(self, name: tuple[str, ...], text: str) -> None:
-        """Send this until it is answered."""
+        """Send a message and retransmit it until its response or ACK arrives."""
         self.open[name] = text, self.way
         self.send(text)
 
     def serve(self) -> None:
-        """Hand out what comes, and repeat what is open."""
+        """Dispatch incoming messages and retransmit pending ones every T1."""
         again = time.monotonic() + T1
         while not self.ended:
             with suppress(TimeoutError, ConnectionRefusedError):
@@ -81,18 +81,18 @@ class Switch:
                     self.send(text, way)
 
     def take(self, data: bytes, way: Way) -> None:
-        """Give a message to whom it is for."""
+        """Deliver a message to the party that it is addressed to."""
         self.way, got = way, Packet(data)
         if party := self.parties.get(addressee(got)) or self.parties.get(""):
             party.take(got)
 
 
 class StreamSwitch(Switch):
-    """The same for whoever connects by TCP, or by TLS with a certificate: nothing gets lost."""
+    """A `Switch` that accepts TCP or TLS connections and never needs to retransmit."""
 
     def __init__(self, host: str, context: ssl.SSLContext | None = None) -> None:
         self.context, self.transport = context, "TLS" if context else "TCP"
-        self.turn = threading.RLock()  # a TLS connection bears one thread at a time
+        self.turn = threading.RLock()  # a TLS connection is not thread-safe
         super().__init__(host=host)
 
     def start(self) -> None:
@@ -103,7 +103,7 @@ class StreamSwitch(Switch):
     def close(self) -> None:
         for sock in (self.sock, *self.connections):
             with suppress(OSError):
-                sock.shutdown(socket.SHUT_RDWR)  # wakes who reads there
+                sock.shutdown(socket.SHUT_RDWR)  # wakes any blocked reader
             sock.close()
 
     def send(self, text: str, way: Way | None = None) -> None:
@@ -111,14 +111,14 @@ class StreamSwitch(Switch):
             super().send(text, way)
 
     def serve(self) -> None:
-        """Answer whoever connects."""
+        """Accept connections and start a thread for each."""
         with suppress(OSError):
             while True:
                 connection, _ = self.sock.accept()
                 threading.Thread(target=self.listen, args=[connection], daemon=True).start()
 
     def listen(self, connection: socket.socket) -> None:
-        """Answer what comes by one connection."""
+        """Read and dispatch the messages of one connection."""
         framer = Framer()
         with suppress(OSError):
             self.connections.append(connection)
@@ -131,7 +131,7 @@ class StreamSwitch(Switch):
                         self.take(message, connection.sendall)
 
     def read(self, connection: socket.socket) -> bytes:
-        """What comes next by a connection; nothing at its end."""
+        """Return the next data from a connection, or b"" at EOF."""
         if not (isinstance(connection, ssl.SSLSocket) and connection.pending()):
             select.select([connection], [], [])
         with self.turn:
@@ -139,14 +139,14 @@ class StreamSwitch(Switch):
 
 
 def addressee(got: Packet) -> str:
-    """The user of ours who is asked or answered."""
+    """Return the local user that a request or response is for."""
     if got.status:
         return got.branch.partition("~")[2]
     return got.uri.removeprefix("sip:").partition("@")[0]
 
 
 def shows(login: Credentials, request: Packet) -> bool:
-    """Whether a request proves that its sender knows a login."""
+    """Return True if a request has a valid digest response for the credentials."""
     given = request.get("Authorization") or request.get("Proxy-Authorization")
     said = dict(re.findall(r'(\w+)="([^"]*)"', given))
     login.challenge = said and said | {"realm": REALM}
@@ -156,10 +156,10 @@ def shows(login: Credentials, request: Packet) -> bool:
 
 
 class Party:
-    """Somebody who takes every call, or `says` something else to each request, or nothing.
+    """A user agent that responds to every request with `says` (200 by default; "" for none).
 
-    Without a user it is a carrier, who is meant by every number. With a `login` it wants that with
-    each request but OPTIONS. `before` and `after` are told of each new request.
+    Without a user it acts as a carrier and accepts every number. With `login` it challenges every
+    request except OPTIONS. `before` and `after` are called for each new request.
     """
 
     patience_s = PATIENCE_S
@@ -177,32 +177,32 @@ class Party:
         self.own, self.contact = (
             f"<sip:{user}@{at}>" if user else f"<sip:{at}>" for at in (domain, switch.address)
         )
-        self.seen: list[Packet] = []  # each request and final answer once
+        self.seen: list[Packet] = []  # requests and final responses, without retransmissions
         self.news = threading.Condition()
         self.before: Seen = lambda asked: None
         self.after: Seen = lambda asked: None
         self.number = 0
         self.sdp = SDP
         self.acks: dict[tuple[str, ...], str] = {}
-        self.refused: set[tuple[str, ...]] = set()  # for want of a login
-        self.targets: dict[str, str] = {}  # where the other side has moved to, by Call-ID
+        self.refused: set[tuple[str, ...]] = set()  # transactions that were challenged
+        self.targets: dict[str, str] = {}  # current remote target by Call-ID
         switch.parties[user] = self
 
     def transaction(self, got: Packet) -> tuple[str, ...]:
-        """Its name; an ACK belongs to its INVITE."""
+        """Return a message's transaction key. An ACK has the key of its INVITE."""
         number = got.get("CSeq").replace("ACK", "INVITE")
         return self.user, got.get("Call-ID"), number, got.tag("From")
 
     def take(self, got: Packet) -> None:
-        """Answer a request, or note an answer."""
+        """Respond to a request, or record a response."""
         name = self.transaction(got)
-        if got.status or got.method == "ACK":  # who rings has the INVITE as well
+        if got.status or got.method == "ACK":  # a provisional response also stops retransmission
             self.switch.open.pop(name, None)
         if 0 < got.status < 200 or self.refuses(got, name):
             return
         is_new = self.note(got)
         if got.status:
-            if name in self.acks:  # it has not arrived
+            if name in self.acks:  # the ACK was lost
                 self.switch.send(self.acks[name])
             return
         if is_new:
@@ -224,7 +224,7 @@ class Party:
             self.after(got)
 
     def refuses(self, got: Packet, name: tuple[str, ...]) -> bool:
-        """Whether a request has to come again with the login, or is the ACK of that."""
+        """Challenge an unauthenticated request; return True for it and for the resulting ACK."""
         if got.method == "ACK":
             return name in self.refused
         if got.status or not self.login or got.method == "OPTIONS" or shows(self.login, got):
@@ -238,7 +238,7 @@ class Party:
         return True
 
     def note(self, got: Packet) -> bool:
-        """Whether this has not been seen before."""
+        """Record a message and return True unless it is a retransmission."""
         with self.news:
             is_new = all(each.data != got.data for each in self.seen)
             if is_new:
@@ -247,14 +247,14 @@ class Party:
         return is_new
 
     def wait(self, found: Callable[[], list[Packet]], *what: str) -> list[Packet]:
-        """What is found among the messages, once there is something."""
+        """Wait until `found` returns some messages, and return them."""
         with self.news:
             assert self.news.wait_for(found, self.patience_s), (self.user, *what, self.seen)
             return found()
 
     def ask(self, method: str, dialog: Dialog | None = None, uri: str = "", extra: str = "") -> str:
-        """Send a request until it is answered; the text is its name for `answer`."""
-        self.number += method != "ACK"  # which has the number of its INVITE
+        """Send a request with retransmissions and return its text, to pass to `answer`."""
+        self.number += method != "ACK"  # an ACK has the CSeq of its INVITE
         branch = f"z9hG4bK-{self.number}{method}~{self.user}"
         via = f"SIP/2.0/{self.switch.transport} {self.address};branch={branch};rport"
         extra = f"Contact: {self.contact}\r\n{extra}"
@@ -276,32 +276,32 @@ class Party:
         return text
 
     def answer(self, text: str) -> Packet:
-        """The final answer to a request."""
+        """Wait for the final response to a request and return it."""
         cseq = Packet(text.encode()).get("CSeq")
         return self.wait(
             lambda: [each for each in self.seen if each.status and each.get("CSeq") == cseq], text
         )[0]
 
     def asked(self, method: str, text: str = "") -> list[Packet]:
-        """The requests of a method, with this text in them."""
+        """Return the received requests of a method that contain `text`."""
         found = [each for each in self.seen if not each.status and each.method == method]
         return [each for each in found if text in each.data.decode()]
 
     def expect(self, method: str, text: str = "", after: int = 0) -> Packet:
-        """The last of them, once there are more than so many."""
+        """Wait for more than `after` requests of a method containing `text`; return the last."""
         return self.wait(lambda: self.asked(method, text)[after:], method, text)[-1]
 
     # -- whole calls ------------------------------------------------------------------------------
 
     def register(self) -> None:
-        """Become a telephone of the server's, which may say when to come again (§20.33)."""
+        """Register with the server, retrying after 503 with Retry-After (§20.33)."""
         uri = f"sip:{self.domain}"
         while (answer := self.answer(self.ask("REGISTER", uri=uri))).status == 503:
             time.sleep(float(answer.get("Retry-After")))
         assert answer.status == 200, (self.user, answer)
 
     def call(self, uri: str) -> Dialog:
-        """Call somebody, who answers."""
+        """Call a URI, expect 200, send the ACK and return the dialog."""
         invite = self.ask("INVITE", uri=uri)
         answer = self.answer(invite)
         assert answer.status == 200, (self.user, uri, answer)
@@ -310,19 +310,19 @@ class Party:
         return made
 
     def taken(self) -> Dialog:
-        """The last call that somebody has begun with him."""
+        """Return the dialog of the latest incoming call."""
         self.expect("INVITE")
         begun = [each for each in self.asked("INVITE") if not each.tag("To")]
         return Dialog.of_callee(begun[-1], f"t{self.user}")
 
     def talk_to(self, other: Party) -> tuple[Dialog, Dialog]:
-        """Call a telephone of the server's; the call as either knows it."""
+        """Call a registered party and return the caller's and the callee's dialog."""
         call = self.call(f"sip:{other.user}@{other.domain}")
         other.expect("ACK")
         return call, other.taken()
 
     def refer(self, call: Dialog, to: str, extra: str = "", instead: Dialog | None = None) -> None:
-        """Transfer who is at the other side, perhaps to that of another call."""
+        """Transfer the remote party with REFER; `instead` makes it an attended transfer."""
         if instead is not None:
             tags = (each.partition("tag=")[2] for each in (instead.theirs, instead.ours))
             to += "?Replaces={}%3Bto-tag%3D{}%3Bfrom-tag%3D{}".format(instead.call_id, *tags)
@@ -330,12 +330,12 @@ class Party:
         assert self.answer(asked).status == 202
 
     def say(self, call: Dialog, method: str = "INFO") -> None:
-        """Say something within a call, to which the other side agrees."""
+        """Send an in-dialog request and expect 200."""
         answer = self.answer(self.ask(method, call))
         assert answer.status == 200, (self.user, method, answer)
 
     def reach(self, call: Dialog, other: Party) -> None:
-        """Speak until somebody hears it: while both are being joined, the server answers."""
+        """Send INFO until `other` receives one. The server responds itself while bridging."""
         heard = len(other.asked("INFO"))
 
         def is_heard() -> bool:
@@ -345,6 +345,6 @@ class Party:
         assert wait_until(is_heard, self.patience_s, 0.1), (self.user, other.user, other.seen)
 
     def hang_up(self, call: Dialog, other: Party) -> None:
-        """End a call, of which the other side hears."""
+        """Send BYE and expect `other` to receive it."""
         self.say(call, "BYE")
         other.expect("BYE")

@@ -1,4 +1,4 @@
-"""A scripted telephone on a raw UDP socket: every byte it sends is the caller's own."""
+"""A scripted phone on a raw UDP socket. The test controls every byte that it sends."""
 
 from __future__ import annotations
 
@@ -14,13 +14,13 @@ from loadtests.phones import wire
 from loadtests.phones.credentials import Credentials
 from loadtests.phones.wire import Dialog, Packet
 
-PATIENCE_S = 20.0  # nothing is wrong with a machine that is busy with something else
+PATIENCE_S = 20.0  # generous, because the machine may be busy
 SDP = wire.SDP.replace("m=audio 9 RTP/AVP 0", "m=audio 23998 RTP/AVP 0 8")
 _serial = itertools.count(1)
 
 
 class Phone:
-    """One socket of its own, one address of record, one server."""
+    """A scripted phone with its own socket, one AoR and one server."""
 
     transport = "UDP"
 
@@ -48,12 +48,12 @@ class Phone:
     # --- raw traffic ---
 
     def send(self, data: str | bytes, to: tuple[str, int] | None = None) -> None:
-        """Send these bytes as they are."""
+        """Send data unchanged to the server, or to `to`."""
         raw = data.encode("utf-8", "surrogateescape") if isinstance(data, str) else data
         self.sock.sendto(raw, to or self.server)
 
     def receive_raw(self, timeout: float = 2.0) -> bytes | None:
-        """The next datagram, whatever it is, or None."""
+        """Return the next datagram, or None on timeout."""
         self.sock.settimeout(max(timeout, 0.001))
         try:
             return self.sock.recv(65_535)
@@ -67,10 +67,10 @@ class Phone:
         timeout: float = PATIENCE_S,
         skip: tuple[int, ...] = (100,),
     ) -> Packet:
-        """The next message, which must be this response or this request.
+        """Return the next message and assert that it has this status and method.
 
-        Provisional responses listed in `skip` are passed over, and what else is here already: it
-        comes again where this phone was slow to answer.
+        Provisional responses listed in `skip` are ignored. So are retransmissions of earlier
+        messages, which arrive when this phone was slow to respond.
         """
         deadline = time.monotonic() + timeout
         while (data := self.receive_raw(deadline - time.monotonic())) is not None:
@@ -88,7 +88,7 @@ class Phone:
     def find(
         self, wanted: Callable[[Packet], object], timeout: float = PATIENCE_S
     ) -> Packet | None:
-        """The next message that is so, whatever else comes; None when time is up."""
+        """Return the next message that matches `wanted`, skipping others; None on timeout."""
         deadline = time.monotonic() + timeout
         while (data := self.receive_raw(deadline - time.monotonic())) is not None:
             if wanted(got := Packet(data)):
@@ -96,13 +96,13 @@ class Phone:
         return None
 
     def final(self, method: str = "") -> Packet:
-        """The next final response, whatever it says; all else is passed over."""
+        """Return the next final response of any status, skipping other messages."""
         got = self.find(lambda got: got.status >= 200 and method in ("", got.method))
         assert got is not None, f"{self.user} expected a final response"
         return got
 
     def ask(self, method: str, user: str, login: Credentials) -> Packet:
-        """A request with its final answer, sent again with the password if that is asked for."""
+        """Send a request, authenticate if challenged, and return the final response."""
         uri = f"sip:{user}@{DOMAIN}" if user else f"sip:{DOMAIN}"
         to, call_id = f"<{uri}>" if user else "", f"ask-{next(_serial)}@{self.address}"
         contact = f"Contact: {self.contact}\r\n"
@@ -117,12 +117,12 @@ class Phone:
                 return answer
 
     def forget_the_rest(self) -> None:
-        """Whatever has come so far is not looked at."""
+        """Discard all datagrams received so far."""
         while self.receive_raw(0.0) is not None:
             pass
 
     def expect_nothing(self, seconds: float = 0.3, skip: tuple[int, ...] = ()) -> None:
-        """Nothing may arrive for this long, but for the responses in `skip`."""
+        """Assert that nothing arrives for `seconds`, except responses listed in `skip`."""
         deadline = time.monotonic() + seconds
         while (data := self.receive_raw(deadline - time.monotonic())) is not None:
             assert Packet(data).status in skip, f"{self.user} expected nothing, got:\n{data!r}"
@@ -130,7 +130,7 @@ class Phone:
     # --- messages ---
 
     def via(self) -> str:
-        """A Via with a branch of its own."""
+        """Return a Via value with a new branch."""
         branch = f"z9hG4bK-e2e-{next(_serial)}"
         return f"SIP/2.0/{self.transport} {self.address};branch={branch};rport"
 
@@ -145,7 +145,7 @@ class Phone:
         call_id: str = "",
         cseq: int = 0,
     ) -> str:
-        """A request of this phone; `headers` are whole lines, each ended by CRLF."""
+        """Build a request from this phone; `headers` are complete lines ending in CRLF."""
         self.cseq = cseq or self.cseq + 1
         serial = next(_serial)
         call_id = call_id or f"e2e-{serial}-{self.user}@{self.address}"
@@ -156,7 +156,7 @@ class Phone:
     def register(
         self, expires: int = 3600, contact: str = "", call_id: str = "", status: int = 200
     ) -> Packet:
-        """REGISTER and expect `status`."""
+        """Send a REGISTER, expect `status`, and return the response."""
         headers = f"Contact: {contact or self.contact}\r\nExpires: {expires}\r\n"
         call_id = call_id or f"reg-{self.user}@{self.address}"
         self.send(self.request("REGISTER", headers=headers, call_id=call_id))
@@ -165,7 +165,7 @@ class Phone:
     def try_register(
         self, user: str, cseq: int = 1, timeout: float = PATIENCE_S, **more: Any
     ) -> int:
-        """The status of the answer to this REGISTER of somebody who is here, too; 0 for none."""
+        """Register `user` at this phone's port and return the status, or 0 on timeout."""
         self.send(wire.register(user, self.port, cseq, **more))
         name = (f"call-{user}", f"{cseq} REGISTER")
         answers = lambda got: got.status and (got.get("call-id"), got.get("cseq")) == name  # noqa: E731
@@ -173,7 +173,7 @@ class Phone:
         return answer.status if answer else 0
 
     def invite(self, callee: str, headers: str = "", body: str = SDP) -> str:
-        """An INVITE with an offer, as text: the test sends it, once or again."""
+        """Build an INVITE with an SDP offer, without sending it."""
         aor = callee if callee.startswith("sip:") else f"sip:{callee}@{DOMAIN}"
         headers = f"Contact: {self.contact}\r\n{headers}"
         return self.request("INVITE", aor, to=f"<{aor}>", headers=headers, body=body)
@@ -188,26 +188,26 @@ class Phone:
         headers: str = "",
         to: tuple[str, int] | None = None,
     ) -> None:
-        """Answer a request."""
+        """Send a response to a request."""
         tag, first = tag or f"t{self.user}", f"{status} {reason}"
         self.send(wire.respond(self, request, first, tag, body, self.contact, headers), to)
 
     def acknowledge(self, invite: str) -> Packet:
-        """The 200 to an INVITE that was sent, with its ACK."""
+        """Expect the 200 to an INVITE, send the ACK, and return the 200."""
         answer = self.expect(200, "INVITE")
         self.send(self.in_dialog("ACK", invite, answer, 0))
         return answer
 
     def ack_failure(self, invite: str, final: Packet) -> None:
-        """The hop-by-hop ACK of a failed INVITE."""
+        """Send the hop-by-hop ACK for a failed INVITE."""
         self.send(wire.hop_by_hop(self, "ACK", invite, final.get("To")))
 
     def cancel(self, invite: str) -> None:
-        """CANCEL of an INVITE that was sent."""
+        """Send a CANCEL for an INVITE."""
         self.send(wire.hop_by_hop(self, "CANCEL", invite))
 
     def in_dialog(self, method: str, invite: str, answer: Packet, cseq: int) -> str:
-        """A request of the caller inside the dialog that `answer` made, by its route set."""
+        """Build the caller's in-dialog request, using the route set from `answer`."""
         assert answer.target, f"no Contact in {answer.data!r}"
         return Dialog.of_caller(invite, answer).request(self, method, cseq, via=self.via())
 
@@ -215,17 +215,17 @@ class Phone:
 # --- whole calls ---
 
 
-Call = tuple[str, Packet, Packet]  # its INVITE as it was sent, as it came, and the 200
+Call = tuple[str, Packet, Packet]  # INVITE as sent, INVITE as received, and the 200
 
 
 def talk(caller: Phone, callee: Phone) -> None:
-    """A call that is answered, and ended by the callee, then one that the caller ends."""
+    """Make two calls: the callee hangs up the first and the caller the second."""
     for ends in (callee, caller):
         hang_up(ends, caller, callee, answered(caller, callee))
 
 
 def answered(caller: Phone, callee: Phone, invite: str = "") -> Call:
-    """A call up to its ACK."""
+    """Set up a call, up to and including the ACK."""
     invite = invite or caller.invite(callee.user)
     caller.send(invite)
     asked = callee.expect(method="INVITE")
@@ -238,7 +238,7 @@ def answered(caller: Phone, callee: Phone, invite: str = "") -> Call:
 
 
 def hang_up(ends: Phone, caller: Phone, callee: Phone, call: Call) -> None:
-    """One of them ends a call."""
+    """End a call with a BYE from `ends`, which is the caller or the callee."""
     invite, asked, answer = call
     if ends is caller:
         caller.send(caller.in_dialog("BYE", invite, answer, cseq=caller.cseq + 1))

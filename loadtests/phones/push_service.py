@@ -1,4 +1,4 @@
-"""A web server that is told of pushes."""
+"""A fake HTTP push notification service."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from typing import Self
 
 
 class PushService:
-    """Keeps what it is told, and says yes."""
+    """An HTTP server that queues each push request and responds with 200."""
 
     def __init__(self, host: str = "127.0.0.1") -> None:
         told: queue.Queue[dict[str, str]] = queue.Queue()

@@ -1,7 +1,8 @@
-"""A locust user that is a SIP telephone on a UDP socket of its own.
+"""A Locust user that acts as a SIP phone on its own UDP socket.
 
-It registers, refreshes and unregisters, with digest when it is challenged; it calls and is called;
-it repeats itself by RFC 3261's timers, so what fails has failed although it did all it could.
+It registers, refreshes and unregisters, with digest authentication when challenged, and it makes
+and receives calls. It retransmits according to the RFC 3261 timers, so a failure is never the
+phone's fault.
 """
 
 from __future__ import annotations
@@ -25,25 +26,25 @@ from loadtests.phones.credentials import Credentials
 from loadtests.phones.wire import GIVE_UP, Line
 
 KEEP_ALIVE_S = 25.0
-HANGS_UP = 0.25  # share of calls that the callee ends
+HANGS_UP = 0.25  # fraction of calls that the callee ends
 LONGEST_S = 60.0
-LINGER_S = 40.0  # after the end, for what the other side repeats
+LINGER_S = 40.0  # keep the socket open for late retransmissions
 EXPIRES = 600
-CROSSED = (481, 487, 408)  # what a request may be answered when the other side has just hung up
+CROSSED = (481, 487, 408)  # acceptable statuses when a request crosses the peer's BYE
 RUN = f"{os.getpid():x}{time.time_ns() // 1_000_000 & 0xFFFFFF:x}"
 _numbers = itertools.count()
 
 
 @functools.cache
 def life() -> asyncio.AbstractEventLoop:
-    """Where all telephones of this process live: a greenlet as those of locust."""
+    """Return the event loop shared by all phones, which runs in a greenlet like Locust's."""
     loop = asyncio.new_event_loop()
     gevent.spawn(loop.run_forever)
     return loop
 
 
 def lived(work: Callable[..., Coroutine[Any, Any, None]]) -> Callable[..., None]:
-    """A method that locust calls, and that is done where the telephones live."""
+    """Wrap an async method so that Locust can call it; it runs on the phones' event loop."""
 
     @functools.wraps(work)
     def wait(self: SipUser, *values: object) -> None:
@@ -57,20 +58,20 @@ def lived(work: Callable[..., Coroutine[Any, Any, None]]) -> Callable[..., None]
 
 
 class Stopwatch:
-    """How long the server took; a person who lets it ring is not the server."""
+    """Measures the server's response time, excluding the time that a call rings."""
 
     def __init__(self) -> None:
         self.began = time.perf_counter()
         self.milliseconds: float | None = None
 
     def stop(self) -> None:
-        """The first time counts."""
+        """Record the elapsed time. Later calls have no effect."""
         if self.milliseconds is None:
             self.milliseconds = (time.perf_counter() - self.began) * 1_000
 
 
 class Answerer(Callee):
-    """Lets it ring, answers unless it talks to somebody, and now and then hangs up."""
+    """A callee that rings, answers unless it is busy, and sometimes hangs up."""
 
     def __init__(self, line: Line, user: SipUser) -> None:
         super().__init__(line, Tally(), random.Random())
@@ -90,16 +91,16 @@ class Answerer(Callee):
                 with self.user.measured("BYE", "call", self.tally):
                     await self.hang_up(call)
         call.over.set()
-        await asyncio.sleep(GIVE_UP)  # what comes late finds it
+        await asyncio.sleep(GIVE_UP)  # keep the call for late retransmissions
         del self.calls[call.id]
 
 
 class SipUser(User):
-    """A registered telephone; scenarios are its subclasses."""
+    """A registered phone, the base class of the Locust scenarios."""
 
     abstract = True
     host = "sip://127.0.0.1:5060"
-    listed: ClassVar[dict[str, SipUser]] = {}  # the users of this process that may be called
+    listed: ClassVar[dict[str, SipUser]] = {}  # users in this process that can be called
 
     def __init__(self, environment: object) -> None:
         super().__init__(environment)
@@ -109,13 +110,14 @@ class SipUser(User):
         own = f"[{self.server[0]}]" if ":" in self.server[0] else self.server[0]
         self.domain = getattr(options, "sip_domain", "") or own
         password = getattr(options, "sip_password", "") or "not-a-secret"
-        self.logins = [Credentials(self.name, password) for _ in range(2)]  # to register, to call
+        # for REGISTER and INVITE
+        self.logins = [Credentials(self.name, password) for _ in range(2)]
 
     # -- what locust calls -------------------------------------------------------------------------
 
     @lived
     async def on_start(self) -> None:
-        """Be there."""
+        """Open a socket and register."""
         self.line = await self.plug_in()
         ours = self.line, Tally(), False, self.logins[0], self.domain
         self.phone = Registrant(self.name, *ours)
@@ -123,14 +125,14 @@ class SipUser(User):
 
     @lived
     async def on_stop(self) -> None:
-        """Go properly."""
+        """Unregister and close the socket."""
         self.listed.pop(self.name, None)
         await self.register("unregister", 0)
         self.unplug()
 
     @contextlib.contextmanager
     def measured(self, method: str, name: str, tally: Tally) -> Iterator[Stopwatch]:
-        """One row of locust's table: how long it took, and whether it failed."""
+        """Time the enclosed operation and report it to Locust, with any failure in `tally`."""
         watch = Stopwatch()
         yield watch
         watch.stop()
@@ -148,8 +150,8 @@ class SipUser(User):
     # -- registering -------------------------------------------------------------------------------
 
     async def plug_in(self) -> Line:
-        """A socket towards the server, on a port of its own."""
-        line = Line(None)  # the server that it is connected to
+        """Open a socket on a new port, connected to the server."""
+        line = Line(None)  # a connected socket needs no destination
         await life().create_datagram_endpoint(lambda: line, remote_addr=self.server)
         assert line.transport is not None
         line.address = hostport(*line.transport.get_extra_info("sockname")[:2])
@@ -158,23 +160,23 @@ class SipUser(User):
         return line
 
     def unplug(self) -> None:
-        """After a while, for the other side may not know yet that it is over."""
+        """Close the socket after a delay, because the peer may still retransmit."""
         life().call_later(LINGER_S, self.line.close)
 
     async def move(self) -> None:
-        """Be the same telephone at another port."""
+        """Move the phone to a new local port."""
         self.unplug()
         self.line = self.phone.line = await self.plug_in()
 
     async def register(self, name: str, expires: int = EXPIRES) -> None:
-        """REGISTER, and again with digest if asked; the 200 must say what we are."""
+        """Register, authenticating if challenged, and check the contacts in the 200."""
         with self.measured("REGISTER", name, self.phone.tally):
             await self.phone.register(expires)
 
     # -- calling -----------------------------------------------------------------------------------
 
     async def call(self, user: str, talk_s: float, again: bool = False) -> None:
-        """A call to its end: answered, or busy. `again`: with a re-INVITE in between."""
+        """Make a complete call that is answered or busy; `again` adds a re-INVITE."""
         call = self.dial(user)
         if await self.connect(call, 486) != 200:
             return
@@ -184,7 +186,7 @@ class SipUser(User):
             await self.ask(call, "BYE", "call")
 
     async def call_in_vain(self, user: str, patience_s: float) -> None:
-        """A call that the caller gives up while it rings; it may be answered all the same."""
+        """Make a call and cancel it while it rings. The callee may still answer first."""
         call = self.dial(user)
         cancels: list[asyncio.Task[None]] = []
 
@@ -199,7 +201,7 @@ class SipUser(User):
             await self.ask(call, "BYE", "call")
 
     def dial(self, user: str) -> Call:
-        """A call that is about to begin."""
+        """Create a call to `user` without sending the INVITE yet."""
         call = Call(self.line, user, "call", Tally(), random.Random(), self.logins[1], self.domain)
         life().call_later(LONGEST_S + GIVE_UP, self.line.owners.pop, call.call_id, None)
         return call
@@ -207,7 +209,7 @@ class SipUser(User):
     async def connect(
         self, call: Call, *others: int, rings: Callable[[], None] = lambda: None
     ) -> int:
-        """Let it ring until there is an answer: its status, which may be one of these."""
+        """Send the INVITE and return the final status, which must be 200 or one of `others`."""
         with self.measured("INVITE", "until it rings", call.tally) as watch:
 
             def heard() -> None:
@@ -215,14 +217,14 @@ class SipUser(User):
                 rings()
 
             status = await call.connect(heard)
-            if call.user not in self.listed:  # it has unregistered meanwhile
+            if call.user not in self.listed:  # the callee has unregistered in the meantime
                 others += (404, 480)
             if status not in (200, *others):
                 call.fail(f"{status or 'no answer'}")
         return status
 
     async def ask(self, call: Call, method: str, name: str) -> None:
-        """A request of a call; the other side's BYE, or its answer to the INVITE, may cross it."""
+        """Send a request in a call, allowing for a BYE or final response that crosses it."""
         with self.measured(method, name, call.tally):
             status = await call.ask(method, *(CROSSED if method != "CANCEL" else (481,)))
             if status != 200 and method != "CANCEL" and not call.hung_up.is_set():
@@ -230,21 +232,21 @@ class SipUser(User):
 
 
 async def happens(event: asyncio.Event, seconds: float) -> bool:
-    """Whether something happens in this time."""
+    """Return True if the event is set within `seconds`."""
     with contextlib.suppress(TimeoutError):
         await asyncio.wait_for(event.wait(), seconds)
     return event.is_set()
 
 
 def keep_alive(line: Line) -> None:
-    """Keep the way through a NAT open, for as long as there is the socket."""
+    """Send NAT keepalives for as long as the socket is open."""
     if line.transport and not line.transport.is_closing():
         line.send("\r\n\r\n")
         life().call_later(random.uniform(0.8, 1.0) * KEEP_ALIVE_S, keep_alive, line)
 
 
 def server_of(host: str) -> tuple[str, int]:
-    """Host and port of `sip:host:port`; the slashes that locust likes may be there."""
+    """Parse `sip:host:port` or Locust's `sip://host:port` into host and port."""
     hostport = host.partition(":")[2].strip("/") if host.startswith("sip:") else host
     name, colon, port = hostport.rpartition(":")
     if not colon or not port.isdigit() or (":" in name and not name.endswith("]")):

@@ -1,4 +1,4 @@
-"""Telephones on TCP and TLS that keep a server busy: all do the same at the same time."""
+"""TCP and TLS phones that load a server by all doing the same operation at once."""
 
 from __future__ import annotations
 
@@ -17,11 +17,11 @@ PHONES = 128
 IDLE = 1_000
 PATIENCE_S = 5.0
 END = b"\r\n\r\n"
-_numbers = count()  # a user for each: the last run's contacts are no concern of this one's
+_numbers = count()  # unique users, so that contacts from earlier runs do not interfere
 
 
 def trusting() -> ssl.SSLContext:
-    """Believes every certificate, and resumes no session."""
+    """Return a TLS client context that accepts any certificate and resumes no session."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname = False
     context.verify_mode = ssl.CERT_NONE
@@ -29,9 +29,9 @@ def trusting() -> ssl.SSLContext:
 
 
 class StreamTelephone:
-    """One connection and one user; bodies are empty, so a message ends with its head."""
+    """A phone with one TCP or TLS connection. It assumes that messages have no body."""
 
-    session: ssl.SSLSession | None = None  # by which it comes back
+    session: ssl.SSLSession | None = None  # TLS session to resume
 
     def __init__(self, port: int, context: ssl.SSLContext | None) -> None:
         self.user, self.port, self.context = f"c{next(_numbers)}", port, context
@@ -50,7 +50,7 @@ class StreamTelephone:
         self.contact = f"<sip:{self.user}@{self.address};transport={self.transport.lower()}>"
 
     def hear(self, what: bytes) -> str:
-        """The next message that begins so; provisional answers on the way are passed over."""
+        """Return the next message, which must start with `what`; skip provisional responses."""
         while True:
             while (at := self.held.find(END) + len(END)) < len(END):
                 data = self.sock.recv(65_536)
@@ -82,7 +82,7 @@ class StreamTelephone:
 
 
 def refresh(phones: list[StreamTelephone]) -> int:
-    """All register."""
+    """Register all phones and return their number."""
     for phone in phones:
         us = f"<sip:{phone.user}@{DOMAIN}>"
         phone.ask("REGISTER", f"sip:{DOMAIN}", us, phone.user, "Expires: 3600\r\n")
@@ -92,7 +92,7 @@ def refresh(phones: list[StreamTelephone]) -> int:
 
 
 def call(phones: list[StreamTelephone]) -> int:
-    """Half of them call the others, and hang up."""
+    """Make one complete call from each phone in the first half to one in the second."""
     half = len(phones) // 2
     pairs = list(zip(phones[:half], phones[half:], strict=True))
     calls = [f"{caller.user}-{caller.cseq}" for caller, _ in pairs]
@@ -124,7 +124,7 @@ def call(phones: list[StreamTelephone]) -> int:
 
 
 def connect(phones: list[StreamTelephone]) -> int:
-    """All hang up their connection, and make another."""
+    """Close and reopen the connection of every phone."""
     for phone in phones:
         phone.sock.close()
         phone.connect()
@@ -132,7 +132,7 @@ def connect(phones: list[StreamTelephone]) -> int:
 
 
 def come_back(phones: list[StreamTelephone]) -> int:
-    """The same as desk phones do it: by TLS 1.2, with the ticket of the connection before."""
+    """Reconnect every phone as desk phones do: TLS 1.2 with a session ticket."""
     for phone in phones:
         if phone.session is None:
             assert phone.context is not None
@@ -148,7 +148,7 @@ MODES = {"refresh": refresh, "call": call, "connect": connect, "return": come_ba
 
 
 def memory(server: Server, port: int) -> dict[str, Any]:
-    """What an idle telephone on TLS takes, in kB; the key is that of the other figures."""
+    """Measure the memory of an idle TLS phone in kB, reported under the CPU time key."""
     context = trusting()
     some = [StreamTelephone(port, context) for _ in range(PHONES)]
     refresh(some)
@@ -162,15 +162,15 @@ def memory(server: Server, port: int) -> dict[str, Any]:
 
 
 def stream(server: Server, mode: str, seconds: float) -> dict[str, Any]:
-    """One run; `mode` is such as "tls refresh", "tcp call", "tls connect" or "tls memory"."""
+    """Run one benchmark; `mode` is "tls refresh", "tcp call", "tls memory" and so on."""
     transport, what = mode.split()
     port = server.streams_port + (transport == "tls")
-    if what == "memory":  # but after a run as short as a warm-up: what that frees is used again
+    if what == "memory":  # not in a warm-up run, because the memory it frees would be reused
         return memory(server, port) if seconds >= 1 else {}
     context = trusting() if transport == "tls" else None
     phones = [StreamTelephone(port, context) for _ in range(PHONES)]
     refresh(phones)
-    if what == "return":  # who has no ticket yet gets one
+    if what == "return":  # obtain the session tickets first
         come_back(phones)
     done, before, begun = 0, processes.cpu_seconds(server.pid), time.monotonic()
     while time.monotonic() - begun < seconds:

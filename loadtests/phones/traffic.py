@@ -1,8 +1,7 @@
-"""An ordinary load that runs beside something violent, and the books about it.
+"""Normal traffic that runs during fault injection, and its bookkeeping.
 
-Telephones in asyncio register, refresh, unregister and call each other by RFC 3261's timers; beside
-them generator.c keeps the workers busy. Whatever the violence, no telephone may see more of it
-than a repetition.
+Asyncio phones register, refresh, unregister and call each other using the RFC 3261 timers, while
+generator.c keeps the workers busy. A fault may cause retransmissions but no other visible effect.
 """
 
 from __future__ import annotations
@@ -26,18 +25,18 @@ FORGET_S = 2 * GIVE_UP
 
 @dataclass(frozen=True)
 class Load:
-    """How much of it."""
+    """The volume and mix of the traffic."""
 
     phones: int = 300
     calls_per_second: float = 20.0
     background: float = 3_000.0  # operations per second by generator.c; 0: none
     background_users: int = 9_000
-    slice_s: float = 4.0  # refreshes for so long, then calls, and so on
-    may_wait: bool = False  # a REGISTER may be told to come again (503), or be left in silence
+    slice_s: float = 4.0  # alternate between refreshes and calls at this interval
+    may_wait: bool = False  # a REGISTER may get 503 or time out
 
 
 class Traffic:
-    """Who registers and calls, for as long as it lasts."""
+    """The phones that register and call for the duration of a run."""
 
     def __init__(self, server: Sipherd, load: Load, chance: random.Random) -> None:
         self.server, self.load, self.chance = server, load, chance
@@ -47,14 +46,14 @@ class Traffic:
         self.phones: list[Registrant] = []
         self.callees: list[Callee] = []
         self.calls: set[Call] = set()
-        self.ended: list[str] = []  # calls, by Call-ID
+        self.ended: list[str] = []  # Call-IDs of finished calls
         self.background: list[dict[str, Any]] = []
-        self.waited = 0  # runs of generator.c that could not begin
+        self.waited = 0  # runs of generator.c that failed to start
         self.stopping = False
         self.tasks: set[asyncio.Task[None]] = set()
 
     async def prepare(self) -> None:
-        """Open the lines; register those who will be called."""
+        """Open the sockets and register the callees."""
         address = (self.server.host, self.server.port)
         self.lines = [await Line.open(address) for _ in range(LINES)]
         self.callee_lines = [await Line.open(address) for _ in range(LINES)]
@@ -71,7 +70,7 @@ class Traffic:
         ]
 
     def start(self) -> None:
-        """From now on they do what they do."""
+        """Start the registrations, the calls and the background load."""
         for phone in self.phones[LINES:]:
             self.spawn(self._keep_registering(phone))
         self.spawn(self._keep_calling())
@@ -80,7 +79,7 @@ class Traffic:
             self.spawn(self.keep_generating([refreshes, ("call", "-u", 100, "-r", rate / 20)]))
 
     async def finish(self, patience: float = 150.0) -> None:
-        """Let everything that has begun come to its end."""
+        """Stop starting new operations, wait for those in progress, and close the sockets."""
         self.stopping = True
         deadline = time.monotonic() + patience
         while (pending := self._pending()) and time.monotonic() < deadline:
@@ -92,11 +91,11 @@ class Traffic:
 
     @property
     def in_setup(self) -> int:
-        """How many calls are being set up."""
+        """The number of calls being set up."""
         return sum(call.in_setup for call in self.calls)
 
     def spawn(self, what: Coroutine[Any, Any, None]) -> None:
-        """Have something done whose end `finish` waits for."""
+        """Start a task that `finish` will wait for."""
         task = asyncio.ensure_future(what)
         self.tasks.add(task)
         task.add_done_callback(self.tasks.discard)
@@ -105,7 +104,7 @@ class Traffic:
         return self.tasks | {task for callee in self.callees for task in callee.tasks}
 
     async def _keep_registering(self, phone: Registrant) -> None:
-        """Register, refresh, sometimes unregister."""
+        """Register and refresh in a loop, occasionally unregistering."""
         while not self.stopping and phone.bound is not None:
             await asyncio.sleep(self.chance.uniform(0.2, 2.8))
             await phone.register(0 if phone.bound and self.chance.random() < 0.2 else 3600)
@@ -129,20 +128,20 @@ class Traffic:
             asyncio.get_running_loop().call_later(FORGET_S, self._forget, call)
 
     def _forget(self, call: Call) -> None:
-        """Nobody repeats anything of it any more."""
+        """Drop a call's state once no more retransmissions can arrive."""
         call.line.owners.pop(call.call_id, None)
         for callee in self.callees:
             callee.calls.pop(call.call_id, None)
 
     async def keep_generating(self, loads: Sequence[tuple[object, ...]]) -> None:
-        """generator.c with one load after the other, and from the beginning."""
+        """Run generator.c with each load in turn until the traffic stops."""
         for number, (mode, *options) in enumerate(itertools.cycle(loads)):
             if self.stopping:
                 return
             words = (str(mode), *options, "-d", self.load.slice_s)
             try:
                 found = await asyncio.to_thread(generate, self.server, *words, strict=False)
-            except RuntimeError as error:  # not even its telephones could be registered
+            except RuntimeError as error:  # the generator could not even register its phones
                 self.waited += 1
                 if not self.load.may_wait:
                     self.tally.failures.append(f"background run {number}: {error}")
@@ -154,12 +153,12 @@ class Traffic:
                 self.tally.failures.append(f"background run {number}: {found}")
 
     def background_sum(self, what: str) -> int:
-        """A figure of generator.c over all its runs."""
+        """Return the sum of one generator.c counter over all its runs."""
         return sum(run[what] for run in self.background)
 
 
 def report_of(traffic: Traffic) -> dict[str, Any]:
-    """What was done, and what went wrong."""
+    """Return the counters and failures of the traffic as a report."""
     tally = traffic.tally
     return {
         "registrations": tally.registered,
@@ -184,7 +183,7 @@ def report_of(traffic: Traffic) -> dict[str, Any]:
 
 
 def compare_bindings(traffic: Traffic, shown: dict[str, set[str]]) -> dict[str, Any]:
-    """What the telephones were told against the contacts of each user that somebody shows."""
+    """Compare the bindings confirmed to the phones with the contacts per user in `shown`."""
     wanted = {phone.user: phone for phone in traffic.phones if phone.bound is not None}
     return {
         "confirmed": sum(phone.bound is True for phone in traffic.phones),
@@ -195,7 +194,7 @@ def compare_bindings(traffic: Traffic, shown: dict[str, set[str]]) -> dict[str, 
 
 
 def contacts(server: Sipherd) -> dict[str, set[str]]:
-    """Each user's contacts, by `ul_dump`."""
+    """Return each user's contacts, from `ul_dump`."""
     return {
         aor.partition("@")[0]: {contact["Contact"] for contact in rows}
         for aor, rows in server.bindings().items()

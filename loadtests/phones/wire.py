@@ -1,4 +1,4 @@
-"""SIP on the wire as a telephone sees it: messages, a socket, a request that is repeated."""
+"""Minimal SIP for the simulated phones: messages, a socket and client transactions."""
 
 from __future__ import annotations
 
@@ -15,8 +15,8 @@ from loadtests.machine.ports import free_port
 from loadtests.nodes.servers import DOMAIN
 
 T1, T2, GIVE_UP = 0.5, 4.0, 32.0
-RINGING_S = 180.0  # how long an INVITE may ring once it has been heard of
-BUFFER = 4 << 20  # of received datagrams: many telephones share a socket, and a busy machine
+RINGING_S = 180.0  # how long an INVITE may ring after a provisional response
+BUFFER = 4 << 20  # receive buffer; many phones share a socket and the machine may be busy
 SDP = (
     "v=0\r\no=- 1 1 IN IP4 127.0.0.1\r\ns=-\r\nc=IN IP4 127.0.0.1\r\nt=0 0\r\n"
     "m=audio 9 RTP/AVP 0\r\n"
@@ -25,7 +25,7 @@ _numbers = itertools.count(1)
 
 
 class Packet:
-    """A received message, parsed as far as a telephone of ours needs."""
+    """A received SIP message, parsed only as far as the test phones need."""
 
     def __init__(self, data: bytes) -> None:
         self.data = data
@@ -41,15 +41,15 @@ class Packet:
         return f"<{self.first}>"
 
     def all(self, name: str) -> list[str]:
-        """Every value of a header field, by its full name, in order."""
+        """Return all values of a header, given by its full name, in order."""
         return [value for found, value in self.headers if found == name.lower()]
 
     def get(self, name: str) -> str:
-        """The first value, or an empty string."""
+        """Return the first value of a header, or "" if it is missing."""
         return next(iter(self.all(name)), "")
 
     def tag(self, name: str) -> str:
-        """The tag of From or To."""
+        """Return the tag of the From or To header."""
         return parameter(self.get(name), "tag")
 
     @property
@@ -59,7 +59,7 @@ class Packet:
 
     @property
     def branch(self) -> str:
-        """That of the topmost Via."""
+        """The branch of the top Via."""
         return parameter(self.get("via"), "branch")
 
     @property
@@ -70,19 +70,22 @@ class Packet:
 
     @property
     def route(self) -> list[str]:
-        """The recorded route as it stands: a callee's order."""
+        """The Record-Route values in message order, which is the callee's route set."""
         return [one.strip() for row in self.all("record-route") for one in row.split(",")]
 
 
 def parameter(value: str, name: str) -> str:
-    """A parameter of a header field's value, empty if it has none."""
+    """Return a parameter of a header value, or "" if it is missing."""
     found = re.search(rf";{name}=([^;,>\s]+)", value)
     return found[1] if found else ""
 
 
 class Line(asyncio.DatagramProtocol):
-    """One socket. An answer goes to the request that it belongs to, any other message to whoever
-    owns its Call-ID, or to `stranger`."""
+    """A UDP socket shared by simulated phones.
+
+    A response goes to its client transaction. Any other message goes to the owner of its Call-ID,
+    or else to `stranger`.
+    """
 
     def __init__(self, server: tuple[str, int]) -> None:
         self.server = server
@@ -119,7 +122,7 @@ class Line(asyncio.DatagramProtocol):
             self.transport.sendto(text.encode(), to or self.server)
 
     def probe(self, call_id: str) -> None:
-        """Ask whether the server is there."""
+        """Send an OPTIONS ping to the server."""
         uri = f"sip:{DOMAIN}"
         names = (f"<sip:probe@{DOMAIN}>;tag=p", f"<{uri}>")
         self.send(request(self, "OPTIONS", uri, call_id, 1, *names))
@@ -131,17 +134,17 @@ class Line(asyncio.DatagramProtocol):
 
 @dataclass
 class Timers:
-    """When a message over UDP is sent again, and when nobody waits any longer.
+    """The retransmission and timeout timers of a message sent over UDP.
 
-    `invite`: timers A and B (RFC 3261 §17.1.1.2); otherwise E and F of any other request
-    (§17.1.2.2), and just so G and H of a final response to an INVITE (§17.2.1, §13.3.1.4).
+    With `invite` these are timers A and B (RFC 3261 §17.1.1.2). Otherwise they are E and F for
+    other requests (§17.1.2.2), or G and H for a final response to an INVITE (§17.2.1, §13.3.1.4).
     """
 
     began: float
     invite: bool = False
     patience: float = GIVE_UP
     interval: float = T1
-    due: float | None = field(init=False)  # None: it is not sent again
+    due: float | None = field(init=False)  # next retransmission; None if there is none
     deadline: float = field(init=False)
     repeated: int = 0
 
@@ -150,18 +153,18 @@ class Timers:
         self.deadline = self.began + self.patience
 
     def next(self) -> float:
-        """When something is to be done."""
+        """Return the time of the next retransmission or of the timeout."""
         return self.deadline if self.due is None else min(self.due, self.deadline)
 
     def provisional(self, now: float) -> None:
-        """Somebody is at it: an INVITE may ring, another request is repeated every T2."""
+        """Handle a provisional response: stop retransmitting an INVITE, else slow down to T2."""
         if self.invite:
             self.due, self.deadline = None, now + RINGING_S
         else:
             self.interval = T2
 
     def fire(self, now: float) -> bool:
-        """Whether to send again now; when it is over, `is_over` says so."""
+        """Return True and advance the timer if a retransmission is due."""
         if self.is_over(now) or self.due is None or now < self.due:
             return False
         doubled = self.interval * 2
@@ -171,12 +174,12 @@ class Timers:
         return True
 
     def is_over(self, now: float) -> bool:
-        """Whether the time for an answer is up: timer B, F or H."""
+        """Return True if the transaction has timed out (timer B, F or H)."""
         return now >= self.deadline
 
 
 class Inquiry:
-    """A client transaction: sends, repeats by timer A/E, hands out what comes back."""
+    """A client transaction that retransmits on timer A or E and queues the responses."""
 
     def __init__(self, line: Line, text: str, to: tuple[str, int] | None = None) -> None:
         self.line, self.text, self.to = line, text, to
@@ -186,12 +189,12 @@ class Inquiry:
         self.repeated = 0
 
     def send(self) -> None:
-        """Begin it, or do as if a repetition were due."""
+        """Send the request, or force a retransmission."""
         self.line.asked[self.name] = self.answers.put_nowait
         self.line.send(self.text, self.to)
 
     async def next(self, wanted: int = 200, patience: float = GIVE_UP) -> Packet | None:
-        """The next answer with at least this status; None when time is up."""
+        """Return the next response with status >= `wanted`, or None on timeout."""
         timers = Timers(time.monotonic(), self.name[1] == "INVITE", patience)
         deadline = timers.deadline
         while not timers.is_over(now := time.monotonic()):
@@ -208,18 +211,18 @@ class Inquiry:
             if packet.status >= wanted:
                 return packet
             timers.provisional(time.monotonic())
-            timers.deadline = deadline  # however long it rings
+            timers.deadline = deadline  # ringing does not extend the deadline
         self.line.asked.pop(self.name, None)
         return None
 
     async def final(self, patience: float = GIVE_UP) -> Packet | None:
-        """Send it; its final answer."""
+        """Send the request and return its final response, or None on timeout."""
         self.send()
         return await self.next(200, patience)
 
 
 class Addressed(Protocol):
-    """Whoever has an address to put into Via and Contact."""
+    """An object with a local address for Via and Contact."""
 
     address: str
 
@@ -236,7 +239,7 @@ def request(
     body: str = "",
     via: str = "",
 ) -> str:
-    """A whole request as text; `extra` are whole lines, each ended by CRLF."""
+    """Build a request as text; `extra` holds complete header lines ending in CRLF."""
     via = via or f"SIP/2.0/UDP {line.address};branch=z9hG4bKs{next(_numbers)};rport"
     kind = "Content-Type: application/sdp\r\n" if body else ""
     return (
@@ -254,7 +257,7 @@ def register(
     agent: str = "x",
     domain: str = DOMAIN,
 ) -> bytes:
-    """The REGISTER of a user who is at this port; the Call-ID says who."""
+    """Build a REGISTER for a user at a local port, with a Call-ID derived from the user."""
     address = f"127.0.0.1:{port}"
     return (
         f"REGISTER sip:{domain} SIP/2.0\r\n"
@@ -267,7 +270,7 @@ def register(
 
 
 def register_by(at: Addressed, user: str, way: str, cseq: int, more: str = "") -> str:
-    """The REGISTER of a user who comes by this transport, and says more of the contact."""
+    """Build a REGISTER over the given transport; `more` adds Contact URI parameters."""
     us, call = f"<sip:{user}@{DOMAIN}>", f"{way}-{user}"
     contact = f"Contact: <sip:{user}@{at.address};transport={way}{more}>\r\nExpires: 3600\r\n"
     via = f"SIP/2.0/{way} {at.address};branch=z9hG4bK{call}-{cseq};rport"
@@ -275,7 +278,7 @@ def register_by(at: Addressed, user: str, way: str, cseq: int, more: str = "") -
 
 
 def hop_by_hop(line: Addressed, method: str, invite: str, to: str = "") -> str:
-    """ACK of a failure, or CANCEL: the branch and target of the INVITE (§17.1.1.3, §9.1)."""
+    """Build a CANCEL or non-2xx ACK with the INVITE's branch and URI (§9.1, §17.1.1.3)."""
     sent = Packet(invite.encode())
     names = (sent.get("from"), to or sent.get("to"))
     route = "".join(f"Route: {value}\r\n" for value in sent.all("route"))
@@ -293,7 +296,7 @@ def respond(
     contact: str = "",
     extra: str = "",
 ) -> str:
-    """A whole response as text: Via, Record-Route and the rest are copied (§8.2.6)."""
+    """Build a response as text, copying Via, Record-Route and dialog headers (§8.2.6)."""
     rows = [f"SIP/2.0 {status}", *(f"Via: {v}" for v in to.all("via"))]
     rows += [f"Record-Route: {v}" for v in to.all("record-route")]
     target = to.get("to")
@@ -311,18 +314,18 @@ def respond(
 
 @dataclass
 class Dialog:
-    """One side of a call: what the requests of it are made of (RFC 3261 §12)."""
+    """One party's dialog state, used to build in-dialog requests (RFC 3261 §12)."""
 
     call_id: str
-    ours: str  # From of our requests, with its tag
-    theirs: str  # To of our requests
+    ours: str  # local From value, with tag
+    theirs: str  # To value of outgoing requests
     target: str
     routes: str = ""
     cseq: int = 1
 
     @classmethod
     def of_caller(cls, invite: str, answer: Packet) -> Dialog:
-        """The caller's side, by the INVITE as it was sent and its 2xx."""
+        """Create the caller's dialog from the INVITE as sent and its 2xx."""
         sent = Packet(invite.encode())
         cseq = int(sent.get("cseq").split()[0])
         made = cls(sent.get("call-id"), sent.get("from"), sent.get("to"), sent.uri, "", cseq)
@@ -331,12 +334,12 @@ class Dialog:
 
     @classmethod
     def of_callee(cls, invite: Packet, tag: str) -> Dialog:
-        """The callee's side: §12.1.1."""
+        """Create the callee's dialog from the received INVITE (§12.1.1)."""
         ours, routes = f"{invite.get('to')};tag={tag}", route_lines(invite.route)
         return cls(invite.get("call-id"), ours, invite.get("from"), invite.target, routes)
 
     def confirm(self, answer: Packet) -> None:
-        """Learn the other side from a 2xx (§12.1.2); a later one only moves it (§12.2.1.2)."""
+        """Set up the dialog from a 2xx (§12.1.2); a later 2xx updates the target (§12.2.1.2)."""
         self.target = answer.target or self.target
         if "tag=" not in self.theirs:
             self.theirs = answer.get("to")
@@ -351,12 +354,12 @@ class Dialog:
         body: str = "",
         via: str = "",
     ) -> str:
-        """A request within it, along its route; without a number, of the last one."""
+        """Build an in-dialog request along the route set; `cseq` 0 reuses the current CSeq."""
         rows = (self.routes + extra, body, via)
         names = (self.ours, self.theirs)
         return request(line, method, self.target, self.call_id, cseq or self.cseq, *names, *rows)
 
 
 def route_lines(route: list[str]) -> str:
-    """Route header fields."""
+    """Format a route set as Route header lines."""
     return "".join(f"Route: {value}\r\n" for value in route)

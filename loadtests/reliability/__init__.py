@@ -1,1 +1,1 @@
-"""What dies, fails or comes in masses, and that nothing is lost by it."""
+"""Reliability tests: crashes, faults and floods must not lose any data."""

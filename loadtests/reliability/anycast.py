@@ -1,13 +1,16 @@
-"""One address, many nodes: each datagram of the telephones reaches any of them by chance.
+"""Anycast test: each datagram from the phones reaches a random node.
 
     python -m loadtests.reliability.anycast [--calls 60] [--nodes 3] [--lose] [--slow] [--seed N]
 
-Every node has the address, in a network namespace of its own (root only), as if each announced it
-to a router that draws lots for each datagram: the worst that anycast can do. Calls are answered,
-cancelled, re-invited and hung up by either side. With --lose one node dies while they are up, and
-the router hears of it. With --slow one node has a fifth of its time: who does not need it does not
-wait for it. Each call has to come to the end that its telephones want, and to be counted once.
-Exit status 1: something does not add up; 77: this process may not make namespaces.
+Every node has the anycast address in its own network namespace (requires root). A simulated router
+picks a random node per datagram, which is the worst case for anycast. Calls are answered,
+cancelled, re-INVITEd and hung up by either party.
+
+With --lose, one node is killed while calls are up and the router withdraws its route. With --slow,
+one node is frozen most of the time, which must not delay calls that do not use it. Every call must
+end as its phones intend and be counted once.
+
+Exit status: 1 if a check fails, 77 if namespaces are not permitted.
 """
 
 from __future__ import annotations
@@ -33,10 +36,10 @@ from loadtests.reliability import failover
 from loadtests.results.command import measure, options
 
 KINDS: Final = ("caller", "callee", "reinvite", "answered", "cancelled", "repeated", "unheard")
-TOLD_S: Final = 0.5  # by then all nodes know who has registered
-TABLE: Final = 100  # of routes: that of the first node is the next
+TOLD_S: Final = 0.5  # time for registrations to reach all nodes
+TABLE: Final = 100  # routing table base; node N uses this plus N
 LINES: Final = 4
-STOPPED_S: Final = 0.3  # of a slow node's time; shorter than what others take for a death
+STOPPED_S: Final = 0.3  # freeze time of a slow node; below the failure detection timeout
 RUNS_S: Final = 0.2
 SETTINGS = """
 [node]
@@ -70,7 +73,7 @@ seed_fallback_interval = 1
 
 
 class Anycast(Network):
-    """All nodes have the address; a datagram's mark says which of them gets it."""
+    """A network where all nodes have the virtual IP and a packet's fwmark selects the node."""
 
     def _build(self) -> None:
         super()._build()
@@ -82,7 +85,7 @@ class Anycast(Network):
 
 
 class Node(failover.Node):
-    """One of the nodes, which nothing but its number tells from the others."""
+    """An anycast node. The nodes differ only in their number."""
 
     def __init__(self, network: Network, folder: Path, number: int, calls: int) -> None:
         super().__init__(network, folder, number, calls, 0)
@@ -99,28 +102,28 @@ class Node(failover.Node):
 
 
 class Router:
-    """Draws lots for each datagram."""
+    """A simulated router that picks a random node for each datagram."""
 
     def __init__(self, nodes: list[Node], chance: random.Random) -> None:
         self.chance = chance
-        self.ways = [node.number for node in nodes]  # those that it knows
-        self.taken: dict[str, set[int]] = defaultdict(set)  # by Call-ID
+        self.ways = [node.number for node in nodes]  # the nodes that it has a route to
+        self.taken: dict[str, set[int]] = defaultdict(set)  # nodes used, by Call-ID
 
     def way(self, text: str) -> int:
-        """The node that gets a message."""
+        """Pick the node that receives a message."""
         node = self.chance.choice(self.ways)
         self.taken[Packet(text.encode()).get("call-id")].add(node)
         return node
 
 
 class Routed(Line):
-    """A telephone's socket behind the router."""
+    """A phone's socket whose datagrams go through the `Router`."""
 
     router: Router
 
     @classmethod
     async def behind(cls, router: Router) -> Routed:
-        """One whose datagrams it sends on."""
+        """Open a socket that sends through `router`."""
         line = await cls.open((VIRTUAL, 5060), HERE)
         assert isinstance(line, Routed)
         line.router = router
@@ -135,7 +138,7 @@ class Routed(Line):
 
 @asynccontextmanager
 async def slowed(node: Node) -> AsyncIterator[None]:
-    """Meanwhile a node stands still most of the time."""
+    """Keep a node frozen most of the time for the duration of the context."""
 
     async def take_turns() -> None:
         while True:
@@ -153,7 +156,7 @@ async def slowed(node: Node) -> AsyncIterator[None]:
 
 
 class Run:
-    """All calls of one run."""
+    """The calls and results of one anycast run."""
 
     def __init__(self, nodes: list[Node], args: argparse.Namespace) -> None:
         self.nodes, self.args = nodes, args
@@ -164,12 +167,12 @@ class Run:
         self.calls: list[Caller] = []
 
     async def play_beside_slow(self) -> None:
-        """The same while one node is slow."""
+        """Run the calls while the last node is slow."""
         async with slowed(self.nodes[-1]):
             await self.play()
 
     async def play(self) -> None:
-        """Telephones register and call; most calls are up or ring when a node is lost."""
+        """Register and make the calls. Most are established or ringing when a node is lost."""
         lines = [await Routed.behind(self.router) for _ in range(2 * LINES)]
         phones = [Phone(line, self.tally, self.chance, self.moment) for line in lines[:LINES]]
         users = [Registrant(f"callee{i}", one.line, self.tally) for i, one in enumerate(phones)]
@@ -189,7 +192,7 @@ class Run:
         if self.args.lose:
             lost = self.nodes.pop()
             await asyncio.to_thread(lost.kill_everything)
-            self.router.ways.remove(lost.number)  # by then the router knows
+            self.router.ways.remove(lost.number)  # the router withdraws the route
         self.moment.moved.set()
         self.moment.release.set()
         answering = {task for phone in phones for task in phone.tasks}
@@ -200,7 +203,9 @@ class Run:
             line.close()
 
     def waited(self) -> dict[str, list[str]]:
-        """The calls with a repetition: those that the last node had a part in, and the others."""
+        """Return the calls that needed retransmissions, split by whether they used the last
+        node.
+        """
         slow = self.nodes[-1].number
         found: dict[str, list[str]] = {"for it": [], "for others": []}
         for call in self.calls:
@@ -210,17 +215,17 @@ class Run:
         return found
 
     def records(self) -> list[dict[str, Any]]:
-        """The call detail records of all nodes."""
+        """Return the CDRs of all nodes."""
         return [line for node in self.nodes for line in node.records()]
 
     def written(self) -> set[str]:
-        """The calls that have a record."""
+        """Return the Call-IDs that have a CDR."""
         return {line["call_id"] for line in self.records()}
 
     def wrong_records(self) -> list[tuple[object, ...]]:
-        """The calls that have not the one record that says how they ended."""
+        """Return the calls that do not have exactly one CDR with the expected end reason."""
         wait_until(lambda: len(self.written()) == len(self.calls), 60.0, 0.25)
-        time.sleep(1.0)  # for one too many
+        time.sleep(1.0)  # give duplicates time to appear
         count = Counter(line["call_id"] for line in self.records())
         told = {line["call_id"]: (line["reason"], line["code"]) for line in self.records()}
         return [
@@ -231,7 +236,7 @@ class Run:
 
 
 def start_all(nodes: Sequence[Node]) -> None:
-    """Start them at once, and wait until each has what the others have."""
+    """Start all nodes and wait until they are synced."""
     for node in nodes:
         node.start(30.0)
     for node in nodes:
@@ -240,7 +245,7 @@ def start_all(nodes: Sequence[Node]) -> None:
 
 
 def perform(args: argparse.Namespace, folder: Path) -> tuple[dict[str, Any], bool]:
-    """The report, and whether all of it is as it must be."""
+    """Run the test and return the report and whether it passed."""
     with Anycast(args.nodes) as network:
         nodes = []
         for number in network.nodes:

@@ -1,12 +1,13 @@
-"""One address, many nodes: each message of a phone lands at another node than its last.
+"""Anycast test in which consecutive messages of a phone reach different nodes.
 
     python -m loadtests.reliability.anycast_siblings [--nodes 2] [--rounds 2] [--seed N]
 
-Phones log in with a password and call: two phones of one user ring, a caller gives up, PRACK, the
-session changes, an app is woken, a policy takes its time. An rtpengine carries their media, if it
-is installed. No phone repeats anything but a MESSAGE, an early CANCEL and its ACK, so what a node
-drops or answers twice is noticed. Each round begins at another node; with a seed, they are drawn.
-Exit status 1: something does not add up; 77: this process may not make namespaces.
+Phones authenticate and make calls that cover parallel forking, CANCEL, PRACK, re-INVITE, push
+notification and a slow policy. rtpengine relays the media if it is installed. The phones retransmit
+only a MESSAGE, an early CANCEL and its ACK, so any dropped message or duplicate response is
+noticed. Each round starts at a different node; with a seed, nodes are picked at random.
+
+Exit status: 1 if a check fails, 77 if namespaces are not permitted.
 """
 
 from __future__ import annotations
@@ -36,11 +37,11 @@ from loadtests.reliability import anycast
 from loadtests.results.command import measure, options
 
 PASSWORD: Final = "correct-horse"
-CALLS: Final = 200  # room for so many
-THOUGHT_S: Final = 0.5  # of the policy, about what has a subject
-EARLY_S: Final = 0.15  # half of what a CANCEL waits for the news of its INVITE
+CALLS: Final = 200  # dialog capacity
+THOUGHT_S: Final = 0.5  # policy delay for requests with a Subject header
+EARLY_S: Final = 0.15  # half the time that a CANCEL waits to learn which node has its INVITE
 SUBJECT: Final = "Subject: think about it\r\n"
-LOOKS: Final = 5  # whether all is quiet; a transaction lives for 32 s
+LOOKS: Final = 5  # checks for retransmissions; a transaction lives for 32 s
 SETTINGS: Final = """
 [auth]
 enabled = true
@@ -76,16 +77,16 @@ async def on_request(request):
 
 
 class Router:
-    """Says which node gets the next datagram."""
+    """A simulated router that picks the node for each datagram."""
 
     def __init__(self, nodes: int, seed: int) -> None:
         self.nodes, self.last = nodes, 0
         self.chance = random.Random(seed) if seed else None
         self.taken: list[int] = []
-        self.avoided = 0  # a node that gets nothing for now
+        self.avoided = 0  # a node to skip for now
 
     def next(self) -> int:
-        """The number of a node."""
+        """Return the number of the node that gets the next datagram."""
         self.last = self.last % self.nodes + 1
         if self.chance is not None:
             self.last = self.chance.randint(1, self.nodes)
@@ -96,24 +97,25 @@ class Router:
 
 
 class Scattered(Phone):
-    """A phone behind that router, with a password."""
+    """A phone with digest credentials whose datagrams go through the `Router`."""
 
     def __init__(self, user: str, router: Router) -> None:
         super().__init__(user, (VIRTUAL, 5060), HERE)
         self.router = router
         self.login = Credentials(user, PASSWORD)
         self.calling = Credentials(user, PASSWORD)
-        self.given_up = ""  # the Call-ID of an INVITE that must never come
-        self.taken_back = ""  # an INVITE of its own whose 487 it has acknowledged
+        self.given_up = ""  # Call-ID of an INVITE that must never arrive
+        self.taken_back = ""  # this phone's cancelled INVITE, whose 487 it has ACKed
 
     def send(self, data: str | bytes, to: tuple[str, int] | None = None) -> None:
         self.sock.setsockopt(socket.SOL_SOCKET, socket.SO_MARK, self.router.next())
         super().send(data, to)
 
     def receive_raw(self, timeout: float = 2.0) -> bytes | None:
-        """As any phone; but it is deaf to the CANCEL of what was `given_up`.
+        """Return the next datagram, ignoring any CANCEL for the call in `given_up`.
 
-        That goes on without state (§16.10) from a node that has waited for news in vain.
+        A node that times out waiting to learn of the INVITE forwards such a CANCEL statelessly
+        (§16.10).
         """
         while (data := super().receive_raw(timeout)) and data.startswith(b"CANCEL "):
             if Packet(data).get("call-id") != self.given_up:
@@ -121,9 +123,9 @@ class Scattered(Phone):
         return data
 
     def forget_the_rest(self) -> None:
-        """As any phone; but it acknowledges the 487 of what was `taken_back` each time it comes.
+        """Discard received datagrams, but ACK each retransmitted 487 for `taken_back`.
 
-        That call was so short that the ACK may have landed at a node that had no news of it.
+        That call was so short that the first ACK may have reached a node that did not know of it.
         """
         while (data := self.receive_raw(0.0)) is not None:
             got, asked = Packet(data), self.taken_back
@@ -131,12 +133,12 @@ class Scattered(Phone):
                 self.ack_failure(asked, got)
 
     def registration(self, login: str) -> str:
-        """A REGISTER with these credentials."""
+        """Build a REGISTER with the given Authorization header."""
         headers = f"Contact: {self.contact}\r\nExpires: 3600\r\n{login}"
         return self.request("REGISTER", headers=headers, call_id=f"reg-{self.address}")
 
     def log_in(self, times: int = 1) -> str:
-        """Register; the credentials that were accepted, as often as the answer has been lost."""
+        """Send an authenticated REGISTER `times` times and return its Authorization header."""
         if not self.login.challenge:
             self.send(self.registration(""))
             assert self.login.learn(self.expect(401, "REGISTER"))
@@ -149,7 +151,7 @@ class Scattered(Phone):
         return credentials
 
     def call(self, user: str, headers: str = "") -> str:
-        """An INVITE that is on its way, with a password."""
+        """Send an authenticated INVITE and return its text."""
         if not self.calling.challenge:
             text = self.invite(user)
             self.send(text)
@@ -163,7 +165,7 @@ class Scattered(Phone):
 
 
 class Round:
-    """What phones do, one thing after the other."""
+    """One pass through all call scenarios, with its own phones."""
 
     def __init__(self, router: Router, around: Around, number: int) -> None:
         self.nodes, self.pushes = around.nodes, around.pushes
@@ -172,10 +174,10 @@ class Round:
         self.bob, self.desk = (Scattered(self.callee, router) for _ in range(2))
         self.asleep, self.awake = (Scattered(f"app{number}", router) for _ in range(2))
         self.phones = [self.alice, self.bob, self.desk, self.awake]
-        self.calls: dict[str, tuple[str, int]] = {}  # by Call-ID, how they have to end
+        self.calls: dict[str, tuple[str, int]] = {}  # expected CDR reason and code, by Call-ID
 
     def logins(self) -> None:
-        """A nonce serves at every node, and each of its numbers once at all together."""
+        """Check that a nonce is valid on every node, and each nonce count only once in total."""
         for phone in (self.alice, self.bob, self.desk):
             used = phone.log_in()
             phone.log_in(times=2)
@@ -186,25 +188,25 @@ class Round:
         self.wait_until_known(self.callee, 2)
 
     def wait_until_known(self, user: str, phones: int) -> None:
-        """Wait until all nodes know so many phones of a user."""
+        """Wait until every node has this many bindings for a user."""
         for node in self.nodes:
             assert wait_until(lambda node=node: contacts(node, user) == phones, 20.0), user
 
     def ring(self, *phones: Phone, headers: str = "") -> tuple[str, list[Packet]]:
-        """Alice's INVITE as it was sent, and as it has come to each phone of Bob's."""
+        """Call Bob and return Alice's INVITE as sent and as received by each phone."""
         text = self.alice.call(self.callee, headers)
         asked = [phone.expect(method="INVITE") for phone in phones]
         self.calls[Packet(text.encode()).get("call-id")] = ("Downstream BYE", 200)
         return text, asked
 
     def end_other(self, phone: Phone, asked: Packet) -> None:
-        """A phone that rings is told to stop."""
+        """Expect a CANCEL at a ringing phone and complete the INVITE with 487."""
         phone.respond(phone.expect(method="CANCEL"), 200, "OK")
         phone.respond(asked, 487, "Request Terminated")
         phone.expect(method="ACK")
 
     def fork(self) -> None:
-        """Two phones ring, one takes the call, and the session changes from both sides."""
+        """Fork to two phones, answer on one, and send re-INVITEs in both directions."""
         text, (here, there) = self.ring(self.bob, self.desk)
         for phone, asked in ((self.bob, here), (self.desk, there)):
             phone.respond(asked, 180, "Ringing", tag=phone.address.replace(":", "-"))
@@ -221,7 +223,7 @@ class Round:
         hang_up(self.alice, self.alice, self.desk, (text, there, answer))
 
     def change(self, asks: Phone, dialog: Dialog, answers: Phone) -> None:
-        """A re-INVITE that is accepted, one that is refused, and one that is taken back."""
+        """Send three re-INVITEs: one accepted, one rejected and one cancelled."""
         for status, reason in ((200, "OK"), (488, "Not Acceptable Here"), (487, "Terminated")):
             dialog.cseq += 1
             contact = f"Contact: {asks.contact}\r\n"
@@ -243,7 +245,7 @@ class Round:
             answers.expect(method="ACK")
 
     def cancel(self) -> None:
-        """The caller gives up as soon as it rings."""
+        """Cancel a call as soon as it rings."""
         text, (here, there) = self.ring(self.bob, self.desk)
         self.calls[here.get("call-id")] = ("Cancelled", 487)
         self.bob.respond(here, 180, "Ringing")
@@ -256,7 +258,7 @@ class Round:
         self.alice.ack_failure(text, self.alice.expect(487, "INVITE", skip=(100, 180)))
 
     def prack(self) -> None:
-        """A provisional answer is acknowledged."""
+        """Make a call with a reliable provisional response and PRACK."""
         text, (asked, other) = self.ring(self.bob, self.desk, headers="Supported: 100rel\r\n")
         self.desk.respond(other, 180, "Ringing")
         self.alice.expect(180, "INVITE")
@@ -278,7 +280,7 @@ class Round:
         hang_up(self.bob, self.alice, self.bob, (text, asked, answer))
 
     def wake(self) -> None:
-        """An app that has gone to sleep is woken, and comes back from another port."""
+        """Call a suspended app, which gets a push notification and registers from a new port."""
         for app in (self.asleep, self.awake):
             push = f"pn-provider=apns;pn-param=TEAM.org.example.voip;pn-prid={app.user}"
             app.contact = f"<sip:{app.user}@{app.address};{push}>;+sip.pnsreg"
@@ -296,7 +298,7 @@ class Round:
         hang_up(self.alice, self.alice, self.awake, (text, asked, answer))
 
     def hesitate(self) -> None:
-        """Alice gives up before a policy has decided anything; no CANCEL lands where that waits."""
+        """Cancel a call while its policy is still waiting, with the CANCEL sent to other nodes."""
         alice, text = self.alice, self.alice.invite(self.callee, SUBJECT)
         call = Packet(text.encode()).get("call-id")
         alice.send(text)
@@ -312,7 +314,7 @@ class Round:
 
         while not (end := alice.find(is_final, T1)):
             assert time.monotonic() - began < PATIENCE_S, "the CANCEL is not answered"
-            alice.cancel(text)  # as phones do until it is answered
+            alice.cancel(text)  # retransmit until a response arrives
         assert (end.status, end.method) == (200, "CANCEL"), end.data
         alice.seen.add(end.data)
         alice.router.avoided = 0
@@ -320,7 +322,7 @@ class Round:
         alice.taken_back = text
 
     def stutter(self) -> None:
-        """Alice says something twice, to two nodes, before either has answered."""
+        """Send the same MESSAGE to two nodes before either has responded."""
         text = self.alice.request("MESSAGE", f"sip:{self.callee}@{DOMAIN}", headers=SUBJECT)
         self.alice.send(text)
         asked = self.alice.router.last
@@ -334,7 +336,7 @@ class Round:
         self.alice.expect(200, "MESSAGE")
 
     def play(self) -> str:
-        """All of it; what went wrong, if anything."""
+        """Run all scenarios and return the first failure, or "" if there is none."""
         steps: list[Callable[[], None]] = [
             *(self.logins, self.fork, self.cancel, self.prack, self.wake),
             *(self.hesitate, self.stutter),
@@ -348,7 +350,7 @@ class Round:
 
 
 def contacts(node: anycast.Node, user: str) -> int:
-    """How many phones of a user a node knows."""
+    """Return the number of bindings that a node has for a user."""
     aor = f"{user}@{DOMAIN}"
     try:
         return len(node.ctl("ul_show_contact", table_name="location", aor=aor)["Contacts"])
@@ -357,9 +359,10 @@ def contacts(node: anycast.Node, user: str) -> int:
 
 
 def repeated(rounds: list[Round]) -> list[str]:
-    """What is still sent to the phones, which have answered everything.
+    """Return what is still being retransmitted to phones that have responded to everything.
 
-    A busy machine may have repeated something before; what is due once more comes within T2.
+    Earlier retransmissions may be due to a busy machine and are ignored. Any further one arrives
+    within T2.
     """
     phones = {each.sock: each for one in rounds for each in one.phones}
     for _ in range(LOOKS):
@@ -372,7 +375,7 @@ def repeated(rounds: list[Round]) -> list[str]:
 
 
 def wrong_records(nodes: list[anycast.Node], calls: dict[str, tuple[str, int]]) -> list[object]:
-    """The calls that have not the one record that says how they ended."""
+    """Return [] if each call has exactly its expected CDR, else the actual and expected CDRs."""
 
     def records() -> list[tuple[str, tuple[str, int]]]:
         lines = [line for node in nodes for line in node.records()]
@@ -384,7 +387,7 @@ def wrong_records(nodes: list[anycast.Node], calls: dict[str, tuple[str, int]]) 
 
 
 class Around:
-    """What the phones have to do with: the nodes, a push service, perhaps a media engine."""
+    """The servers of a run: the nodes, a push service and, if installed, a media relay."""
 
     def __init__(self, network: anycast.Anycast, folder: Path, stack: ExitStack) -> None:
         self.network = network
@@ -400,7 +403,7 @@ class Around:
         self.nodes = [self.node(folder / str(number), number) for number in network.nodes]
 
     def node(self, folder: Path, number: int) -> anycast.Node:
-        """One of them, with an empty database of its own."""
+        """Create a node with its own empty database."""
         folder.mkdir()
         node = anycast.Node(self.network, folder, number, CALLS)
         (folder / "policy.py").write_text(self.policy)
@@ -409,13 +412,13 @@ class Around:
         return node
 
     def is_silent(self) -> bool:
-        """Whether no media is carried any more."""
+        """Return True if the media relay has no calls left."""
         with self.network.entered(PHONES):
             return self.engine is None or not self.engine.calls()
 
 
 def perform(args: argparse.Namespace, folder: Path) -> tuple[dict[str, Any], bool]:
-    """The report, and whether all of it is as it must be."""
+    """Run the test and return the report and whether it passed."""
     with anycast.Anycast(args.nodes) as network, ExitStack() as stack:
         around = Around(network, folder, stack)
         nodes = around.nodes
@@ -433,7 +436,7 @@ def perform(args: argparse.Namespace, folder: Path) -> tuple[dict[str, Any], boo
 
 
 def play(around: Around, args: argparse.Namespace) -> tuple[list[str], list[object]]:
-    """All rounds: what failed in them, and which records are wrong."""
+    """Run all rounds and return the failures and the wrong CDRs."""
     calls: dict[str, tuple[str, int]] = {}
     rounds = []
     for number in range(args.rounds):

@@ -1,16 +1,18 @@
-"""How long busy lamps are wrong when processes die under calls, and when the address moves.
+"""Measure how long BLF state is stale after process crashes and a failover.
 
     python -m loadtests.reliability.blf_faults [--phones 200] [--watchers 3] [--rate 8] [--bar 5]
         [--only node]
 
-Two nodes in network namespaces (root only) listen on one address, which the first of them has. Its
-processes are killed (-9) one after the other, its supervisor as well, and started again; then all
-of them, and the address moves. The phones call each other meanwhile, and nobody subscribes again.
-They only keep silent for a moment before a node dies, for what it alone knew is lost with it.
-A lamp is wrong from the moment a phone sends what changes a call until its last watcher has the
-NOTIFY that says so.
-Exit status 1: a lamp was wrong for longer than `--bar` seconds, or in the end, or a call failed;
-77: this process may not make namespaces.
+Two nodes in network namespaces (requires root) listen on a virtual IP, held by the first. Its
+processes, including the supervisor, are killed with SIGKILL one at a time and restarted. Then the
+whole node is killed and the virtual IP moves. Meanwhile the phones call each other and never
+resubscribe. They pause briefly before the node is killed, because unreplicated state would be lost.
+
+BLF state is stale from the moment a phone sends a message that changes a call until its last
+watcher has the NOTIFY.
+
+Exit status: 1 if state was stale for more than `--bar` seconds or at the end, or if a call failed;
+77 if namespaces are not permitted.
 """
 
 from __future__ import annotations
@@ -33,12 +35,12 @@ from loadtests.reliability.failover import Node
 from loadtests.results.command import Report, measure, options
 from loadtests.speed import blf
 
-SHARED_S: Final = 0.3  # the other node knows by then, and no phone repeats itself yet
-SETTLED_S: Final = 40.0  # a phone repeats what it says for 32 s
+SHARED_S: Final = 0.3  # long enough to replicate, too short for a retransmission
+SETTLED_S: Final = 40.0  # phones retransmit for up to 32 s
 
 
 class Lamps(blf.Lamps):
-    """A lamp that was wrong already when the call changed again has been wrong since then."""
+    """A BLF tracker that keeps the earlier start time if a stale state changes again."""
 
     def change(self, phone: int, state: str) -> None:
         _, since = self.wrong.get(phone, ("", time.monotonic()))
@@ -46,14 +48,14 @@ class Lamps(blf.Lamps):
         self.look(phone)
 
     def longest_s(self, first: int) -> float:
-        """The longest time since number `first`, with what is wrong now."""
+        """Return the longest stale time from sample `first` on, including ongoing ones."""
         now = time.monotonic()
         lasting = [now - since for _, since in self.wrong.values()]
         return max([ms / 1_000 for ms in self.took_ms[first:]] + lasting, default=0.0)
 
 
 class Run(blf.Run):
-    """Phones that call each other, and what befalls their server."""
+    """A run in which phones call each other while their server's processes are killed."""
 
     ring_s, talk_s = 1.5, 2.5
     kind = Lamps
@@ -62,7 +64,7 @@ class Run(blf.Run):
         super().__init__(nodes[0], args, VIRTUAL, HERE)
         self.network, self.nodes = network, nodes
         self.heard: dict[str, int] = {}  # the last CSeq of each subscription
-        self.longest_s: dict[str, float] = {}  # by what has happened
+        self.longest_s: dict[str, float] = {}  # by the process that was killed
         self.over = False
 
     async def play(self) -> None:
@@ -75,7 +77,8 @@ class Run(blf.Run):
             for row in processes["Processes"][1:]
         ]
         deaths += [("supervisor", self.restart), ("node", partial(self.network.move_to, 2))]
-        await asyncio.sleep(self.ring_s + self.talk_s)  # until calls begin and end all the time
+        # until calls are starting and ending steadily
+        await asyncio.sleep(self.ring_s + self.talk_s)
         for name, die in deaths:
             if self.args.only in ("", name):
                 await self.suffer(name, die)
@@ -83,31 +86,32 @@ class Run(blf.Run):
         await asyncio.wait_for(calls, SETTLED_S)
 
     def notified(self, line: Line, packet: Packet) -> None:
-        """As telephones do, ignore what is older than the last."""
+        """Handle a NOTIFY, ignoring one with an older CSeq as real phones do."""
         call, number = packet.get("call-id"), int(packet.get("cseq").split()[0])
         if packet.status or number >= self.heard.get(call, 0):
             self.heard[call] = number
             super().notified(line, packet)
 
     async def suffer(self, what: str, happen: Callable[[], None]) -> None:
-        """Let something happen, and see for a while how the lamps do."""
+        """Inject a fault, wait, and record the longest time that BLF state was stale."""
         first = len(self.lamps.took_ms)
         if what == "node":
-            time.sleep(SHARED_S)  # in this thread, so that no phone does anything until it is dead
+            # block the event loop, so that no phone sends until the node is gone
+            time.sleep(SHARED_S)
             self.nodes[0].kill_everything()
         await asyncio.to_thread(happen)
         await asyncio.sleep(self.args.pause)
         self.longest_s[what] = round(self.lamps.longest_s(first), 2)
 
     def restart(self) -> None:
-        """The supervisor dies, the kernel ends its children, and somebody starts it again."""
+        """Kill the first node's supervisor and its children, then restart the node."""
         first = self.nodes[0]
         first.kill_everything()
         first.start()
 
 
 def perform(args: argparse.Namespace, folder: Path) -> tuple[Report, bool]:
-    """Measure two nodes of our own."""
+    """Run the test on two new nodes and return the report and whether it passed."""
     with Network() as network:
         nodes = []
         for number in (1, 2):

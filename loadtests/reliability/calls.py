@@ -1,13 +1,16 @@
-"""Tracked calls with every ending there is, and the books afterwards.
+"""Dialog tracking test: end calls in every possible way and check counters and CDRs.
 
     python -m loadtests.reliability.calls [--calls 5000] [--rate 150] [--kills 0] [--seed N]
 
-All calls are up at the same time before the first is ended: by either side, by the end of its
-lifetime, by a ping that a crashed phone does not answer, by a callee that waits for an ACK in vain;
-others are cancelled, refused, or never answered. Then nothing may be left, each call has one line
-in the CDR file, and that says how it ended. With --kills, workers are killed (-9) meanwhile. With
---media an rtpengine carries the media of all calls, and has none left in the end.
-Exit status 1: something does not add up.
+All calls are up at the same time before the first one ends. They end by BYE from either party, by
+dialog lifetime, by an OPTIONS ping that a crashed phone ignores, or by a callee that gets no ACK.
+Others are cancelled, rejected or never answered. Afterwards no dialog may be left, and each call
+must have one CDR with the right end reason.
+
+With --kills, workers are killed with SIGKILL during the run. With --media, rtpengine relays all
+calls and must have none left at the end.
+
+Exit status: 1 if a check fails.
 """
 
 from __future__ import annotations
@@ -69,7 +72,7 @@ NO_ACK_PATIENCE_S = 3.0
 
 @dataclass(frozen=True)
 class Ending:
-    """What a kind of call shows in the end: to the caller, and in the CDR file."""
+    """The expected final status and CDR of one kind of call, and its weight in the mix."""
 
     status: int
     reason: str
@@ -93,9 +96,9 @@ FAILURES = {"busy": "486 Busy Here", "decline": "603 Decline", "gone": "480 Gone
 
 
 class Answering(Callee):
-    """A callee that does what the Call-ID's first word says."""
+    """A callee whose behaviour is selected by the first word of the Call-ID."""
 
-    ends = (200, 481)  # the call may have ended by itself
+    ends = (200, 481)  # the call may already have ended
 
     def __init__(
         self,
@@ -131,7 +134,7 @@ class Answering(Callee):
 
 
 class Caller(Call):
-    """A call whose kind says how it ends."""
+    """An outgoing call whose `kind` selects how it ends."""
 
     statuses: ClassVar = {kind: ending.status for kind, ending in ENDINGS.items()}
 
@@ -160,7 +163,7 @@ class Caller(Call):
 
 
 class Run:
-    """All calls of one run."""
+    """The calls and results of one run."""
 
     def __init__(self, server: Sipherd, args: argparse.Namespace) -> None:
         self.server, self.args = server, args
@@ -204,14 +207,14 @@ class Run:
             line.close()
 
     def look(self) -> None:
-        """How many there are when all are up."""
+        """Record the dialog and profile counts while all calls are up."""
         self.peak = {
             "dialogs": self.server.statistics("dialog:active_dialogs", "dialog:early_dialogs"),
             "profile": self.server.ctl("profile_get_size", profile="all")["Profile"]["count"],
         }
 
     async def kill(self) -> None:
-        """Kill workers, one after the other, each as soon as the last has been replaced."""
+        """Kill workers one at a time, each only after the previous one has been replaced."""
         while self.killed < self.args.kills:
             await asyncio.sleep(self.chance.uniform(0.02, 2 * self.args.pause))
             alive = self.server.workers_alive()
@@ -221,18 +224,18 @@ class Run:
 
 
 def records(folder: Path) -> list[dict[str, Any]]:
-    """The lines of the CDR file."""
+    """Return the parsed lines of the CDR file."""
     path = folder / "cdr.jsonl"
     return [json.loads(line) for line in path.read_text().splitlines()] if path.exists() else []
 
 
 def books(run: Run, folder: Path, patience: float = 60.0) -> dict[str, Any]:
-    """What is left, and whether each call has its one record."""
+    """Return the leftover dialogs and counts, and the calls without exactly one correct CDR."""
     deadline = time.monotonic() + patience
     server = run.server
     while time.monotonic() < deadline and len(records(folder)) < len(run.calls):
         time.sleep(0.5)
-    time.sleep(1.0)  # for one too many
+    time.sleep(1.0)  # give duplicates time to appear
     lines = records(folder)
     by_call = Counter(line["call_id"] for line in lines)
     reasons = {line["call_id"]: (line["reason"], line["code"]) for line in lines}
@@ -258,7 +261,7 @@ def books(run: Run, folder: Path, patience: float = 60.0) -> dict[str, Any]:
 
 
 def perform(args: argparse.Namespace, folder: Path) -> tuple[dict[str, Any], bool]:
-    """The report, and whether all of it is as it must be."""
+    """Run the test and return the report and whether it passed."""
     (folder / "policy.py").write_text(POLICY.replace("LIFETIME", str(args.lifetime)))
     settings, streams = SETTINGS, []
     began = time.monotonic()
@@ -303,7 +306,7 @@ def perform(args: argparse.Namespace, folder: Path) -> tuple[dict[str, Any], boo
 
 
 def arguments(*words: str) -> argparse.Namespace:
-    """What the command line says."""
+    """Parse the command line."""
     parser = options(
         __doc__,
         calls=5_000,
@@ -319,7 +322,7 @@ def arguments(*words: str) -> argparse.Namespace:
     args = parser.parse_args(words)
     if (
         args.kills
-    ):  # whose INVITE has had a 100 from a dead worker waits for Setup Timeout: 5 minutes
+    ):  # a silent call whose worker is killed after the 100 lasts until Setup Timeout (5 minutes)
         args.endings = ",".join(kind for kind in args.endings.split(",") if kind != "silent")
     return args
 

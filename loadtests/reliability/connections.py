@@ -1,4 +1,4 @@
-"""Thousands of telephones on TLS while a server is reloaded, upgraded, stormed and starved.
+"""Thousands of TLS phones during reloads, upgrades, storms and stalled connections.
 
     python -m loadtests.reliability.connections reloads [--phones 10000] [--times 1000]
         [--minutes 30]
@@ -6,17 +6,20 @@
     python -m loadtests.reliability.connections slow [--phones 10000]
     python -m loadtests.reliability.connections silent
 
-reloads  Each phone registers and stays. The server is reloaded so many times, with a new
-         certificate now and then, and upgraded at the end. No connection is closed, and the memory
-         of the process that holds them does not grow.
-storm    All phones connect at once, and half of them again each half second until it works. All
-         are registered within one and a half times what the handshakes take one after the other,
-         and none is reset.
-slow     Half of so many strangers stop after the first byte of TLS, the others within its greeting.
-         Phones register as quickly as before.
-silent   The server asks 25 trunks each second whose machines drop every attempt to connect.
-         Phones register as quickly as before, by TLS and by UDP.
-Exit status 1: one of these is not so.
+reloads: Each phone registers and stays connected. The server is reloaded repeatedly, sometimes with
+a new certificate, and finally upgraded. No connection may close, and the streams process must not
+grow.
+
+storm: All phones connect at once, and half of them retry every 0.5 s. All must register within 1.5
+times the duration of sequential handshakes, and none may be reset.
+
+slow: Unauthenticated clients stall, half after the first TLS byte and half within the ClientHello.
+Phones must register as fast as before.
+
+silent: Every second the server pings 25 trunks that drop all connection attempts. Phones must
+register as fast as before, over TLS and UDP.
+
+Exit status: 1 if a check fails.
 """
 
 from __future__ import annotations
@@ -54,19 +57,19 @@ key = "server.key"
 trusted = ["127.0.0.0/8"]
 """
 PATIENCE_S = 120.0
-AT_A_TIME = 60  # handshakes that the telephones begin, where no storm is wanted
-RENEW = 100  # reloads
+AT_A_TIME = 60  # concurrent handshakes, except in the storm
+RENEW = 100  # reloads between certificate renewals
 GREW = 1.1
-NOISE_S = 0.005  # what others on the machine do to the slowest of a hundred
-CROWDS = 2  # processes with phones of the storm: one may not open as many connections
-PROMPT = 100  # connections that one of them greets in time; each real phone has a processor
+NOISE_S = 0.005  # allowance for other load on the machine at the 99th percentile
+CROWDS = 2  # processes for the storm's phones; one cannot open enough connections
+PROMPT = 100  # concurrent handshakes per process; real phones each have their own CPU
 TRUNKS = 25
-ROUNDS = 3_000  # of a REGISTER by TLS and one by UDP
-_crowd: list[Phone] = []  # of this process: they stay connected until it ends
+ROUNDS = 3_000  # each has one REGISTER over TLS and one over UDP
+_crowd: list[Phone] = []  # this process's phones, connected until it exits
 
 
 class Phone:
-    """A telephone with one connection; it knows when that ends."""
+    """A phone with one TLS connection that can tell when the connection has closed."""
 
     def __init__(self, number: int, port: int) -> None:
         self.number, self.port = number, port
@@ -83,7 +86,7 @@ class Phone:
         )
 
     async def register(self) -> float:
-        """Register, and say how long the answer took."""
+        """Register and return the response time in seconds."""
         assert self.reader is not None
         assert self.writer is not None
         self.cseq += 1
@@ -97,7 +100,7 @@ class Phone:
     async def insist(
         self, context: ssl.SSLContext, again_s: float, turn: asyncio.Semaphore | None = None
     ) -> None:
-        """Connect and register, again and again if need be."""
+        """Connect and register, retrying until it succeeds."""
         while True:
             try:
                 async with turn or contextlib.nullcontext():
@@ -120,7 +123,7 @@ class Phone:
 
 
 async def settle(phones: list[Phone]) -> None:
-    """Connect and register all of them, a few at a time."""
+    """Connect and register all phones, with limited concurrency."""
     context, turn = trusting(), asyncio.Semaphore(AT_A_TIME)
 
     async def one(phone: Phone) -> None:
@@ -132,7 +135,7 @@ async def settle(phones: list[Phone]) -> None:
 
 
 def memory(server: Sipherd) -> int:
-    """What the process that holds the connections takes."""
+    """Return the memory (PSS) of the streams processes in bytes."""
     return sum(map(processes.pss_bytes, processes.by_role(server.pid)["streams"]))
 
 
@@ -149,7 +152,7 @@ async def reloads(server: Sipherd, port: int, args: argparse.Namespace) -> Repor
     await settle(phones)
     idle = memory(server)
 
-    def done(what: str) -> int:  # the log leaves out what comes often
+    def done(what: str) -> int:  # uses counters, because the log is rate-limited
         return server.statistics(what)[f"sipherd:{what}"]
 
     before, begun, worked = 0, time.monotonic(), processes.cpu_seconds(server.pid)
@@ -160,7 +163,8 @@ async def reloads(server: Sipherd, port: int, args: argparse.Namespace) -> Repor
             certify(server.directory)
         server.process.send_signal(signal.SIGHUP)  # type: ignore[union-attr]
         await until(server, partial(done, "reloads"), number)
-        before = before or memory(server)  # what the first one takes, it keeps
+        # measure after the first reload, whose memory is never freed
+        before = before or memory(server)
     took, worked = time.monotonic() - begun, processes.cpu_seconds(server.pid) - worked
     after = memory(server)
     server.process.send_signal(signal.SIGUSR2)  # type: ignore[union-attr]
@@ -182,7 +186,7 @@ async def reloads(server: Sipherd, port: int, args: argparse.Namespace) -> Repor
 
 
 def crowd(port: int, first: int, count: int) -> int:
-    """So many phones of the storm, in a process of their own; how many connections were reset."""
+    """Run some of the storm's phones in this process; return the number of resets."""
     waits = itertools.cycle((0.5, 5.0))
 
     async def come() -> None:
@@ -272,7 +276,7 @@ async def silent(server: Sipherd, port: int, _args: argparse.Namespace) -> Repor
 
 @contextlib.contextmanager
 def deaf_listener() -> Iterator[int]:
-    """The port of a listener that has no room for a connection: the kernel drops each SYN."""
+    """Yield the port of a listener with a full backlog, so that the kernel drops each SYN."""
     with contextlib.ExitStack() as stack:
         listener = stack.enter_context(socket.create_server(("127.0.0.1", 0), backlog=0))
         port = listener.getsockname()[1]
@@ -284,7 +288,7 @@ def deaf_listener() -> Iterator[int]:
 
 
 async def both_ways(server: Sipherd, phones: list[Phone]) -> tuple[float, float, float, float]:
-    """How long a REGISTER takes, by TLS and by UDP: the median and the 99th percentile of each."""
+    """Return the median and 99th percentile of the REGISTER latency over TLS and over UDP."""
     times: list[list[float]] = [[], []]
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
         sock.connect((server.host, server.port))
@@ -307,14 +311,14 @@ RUNS = {"reloads": reloads, "storm": storm, "slow": slow, "silent": silent}
 
 
 def run(args: argparse.Namespace, folder: Path) -> tuple[Report, bool]:
-    """Start a server, and let the phones at it."""
+    """Start a server, run the selected test, and return the report and whether it passed."""
     most = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
     resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
     certify(folder)
     port = free_port()
     listen = {"tls": [f"127.0.0.1:{port}"]}
     bounds = "connections = 100_000\n"
-    if args.run == "storm":  # more than one process may have descriptors for
+    if args.run == "storm":  # more connections than one process has descriptors for
         holds = most - SPARE_DESCRIPTORS
         bounds = f"connections = {holds}\nprocesses = {1 + args.phones // holds}\n"
     server = Sipherd(folder, streams=listen, settings=SETTINGS + bounds, capacity=3 * args.phones)

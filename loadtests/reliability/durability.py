@@ -1,10 +1,11 @@
-"""Write-through under fire: MariaDB or sipherd is killed, again and again, at random moments.
+"""Write-through durability test: kill MariaDB or sipherd repeatedly at random times.
 
     python -m loadtests.reliability.durability [--deaths 100] [--seed 1] [--idle 2]
 
-With --idle a proxy in front of the database closes connections that are unused for so many seconds.
-Half of the phones are new each time, half refresh what they have (another statement: four columns).
-After each death every REGISTER that got its 200 must be in the table; else exit status 1.
+With --idle, a proxy in front of the database closes connections that are idle for that many
+seconds. In each round half of the phones are new and half refresh their binding (a different
+statement, on four columns). After each kill, every REGISTER that got a 200 must be in the table;
+otherwise the exit status is 1.
 """
 
 from __future__ import annotations
@@ -27,11 +28,11 @@ from workers.storage.setup import create
 
 MODE = 'mode = "single-instance-sql-write-through"\nwait_seconds = 1.0'
 USERS = 60
-Promised = dict[str, int]  # users, and the highest CSeq that was answered
+Promised = dict[str, int]  # user -> highest CSeq that got a 200
 
 
 def take_promise(phone: Phone, promised: Promised, patience_s: float = PATIENCE_S) -> bool:
-    """Note who is registered by the next answer, and by which CSeq; whether there was one."""
+    """Record the user and CSeq of the next response if it is a 200; False on timeout."""
     answer = phone.find(lambda got: got.status, patience_s)
     if answer is not None and answer.status == 200:
         user, cseq = answer.get("call-id").removeprefix("call-"), int(answer.get("cseq").split()[0])
@@ -42,16 +43,16 @@ def take_promise(phone: Phone, promised: Promised, patience_s: float = PATIENCE_
 def one_death(
     death: int, chance: random.Random, server: MariaDb, node: Node, phone: Phone, promised: Promised
 ) -> str:
-    """Register, kill somebody on the way, start them again; who was killed."""
+    """Kill MariaDB, sipherd or both during a burst of REGISTERs, and return which."""
     victim = chance.choice(["MariaDB", "sipherd", "both"])
     steady = [f"steady{number}" for number in range(USERS // 2)]
-    for user in steady:  # so that the next one is a plain refresh
+    for user in steady:  # so that the next REGISTER is a plain refresh
         assert phone.try_register(user, cseq=2 * death + 1) == 200
     users = steady + [f"d{death}n{number}" for number in range(USERS // 2)]
     chance.shuffle(users)
     for user in users:
         phone.send(register(user, phone.port, cseq=2 * death + 2))
-    for _ in range(chance.randrange(1, USERS - 10)):  # and then, in the midst of it
+    for _ in range(chance.randrange(1, USERS - 10)):  # kill in the middle of the burst
         assert take_promise(phone, promised)
     time.sleep(chance.random() * 0.002)
     if victim != "sipherd":
@@ -66,7 +67,7 @@ def one_death(
 
 
 def main() -> int:
-    """Kill and look; 1 when something was promised and not kept."""
+    """Run the test and return 1 if a confirmed registration was lost."""
     parser = options(__doc__, deaths=100, seed=1, idle=0.0)
     arguments = parser.parse_args()
     chance = random.Random(arguments.seed)

@@ -1,15 +1,18 @@
-"""The n-th call of each function of the system fails, once, in each part of a server's life.
+"""Make the nth call of each system function fail once, in each phase of a server's life.
 
     python -m loadtests.reliability.failing_calls [--upto 200] [--beyond 30] [--sample N]
         [--seed N] [WORD …]
 
-For every scenario and every call that is made in it, n goes from 1 to `--upto` (as far as there
-are so many), then to `--beyond` higher numbers drawn at random. `--sample` draws so many of all
-these; WORDs take only scenarios and calls of which one occurs. Memory is Python's as well: each
-object is a malloc. After each fault the supervisor lives (a start may be refused, with a sentence
-and status 1), every process is there, REGISTER and OPTIONS are answered, all registrations that got
-their 200 are in a table without faults, and whatever was not done has its line in the log.
-Exit status 1: one of these is not so.
+For every scenario and every system call made in it, n runs from 1 to `--upto` (if there are that
+many calls), followed by `--beyond` random higher values. `--sample` runs only that many random
+faults. WORDs select the scenarios and calls whose names contain them. Python's allocations are
+included, because every object uses malloc.
+
+After each fault the supervisor must be alive (a start may fail with a message and status 1), all
+processes must run, REGISTER and OPTIONS must get responses, every confirmed registration must be in
+an intact table, and each failed operation must be logged.
+
+Exit status: 1 if a check fails.
 """
 
 from __future__ import annotations
@@ -36,12 +39,12 @@ from loadtests.nodes.warm_start import WarmStarter
 from loadtests.results.command import options
 from proxy.errors import ExitStatus
 
-# The parts of a server's life in which its calls fail: whose calls, and what happens meanwhile.
+# Scenarios: the processes in which system calls fail, and what the server is doing meanwhile.
 
 
-NOT_NOW: Final = 1 << 60  # a number that no call has
+NOT_NOW: Final = 1 << 60  # a call number that is never reached
 DEADLINE_S: Final = 15.0
-GENERATION_S: Final = 60.0  # 30 of them for a worker that never comes up
+GENERATION_S: Final = 60.0  # includes 30 s for a worker that never starts
 USERS: Final = 6
 
 
@@ -59,7 +62,7 @@ def children(bench: Bench) -> Who:
 
 
 def newborn(bench: Bench) -> Who:
-    """Who is forked from now on; numbers that have come to their end begin anew."""
+    """Return the PID range of processes forked from now on, allowing for PID wraparound."""
     last = int(Path("/proc/loadavg").read_text().split()[-1])
     family = [bench.running.pid, *bench.children().values()]
     return last + 1, min((pid for pid in family if pid > last), default=LAST) - 1
@@ -77,22 +80,22 @@ def storage(bench: Bench) -> Who:
 
 @dataclass(frozen=True)
 class Scenario:
-    """Something that happens to a running server, while calls of `who` fail."""
+    """An action on a running server during which a system call fails in the `who` processes."""
 
     name: str
     who: Callable[[Bench], Who]
-    act: Callable[[Bench], bool]  # whether all was done that was asked for
+    act: Callable[[Bench], bool]  # returns True if the action succeeded completely
     stored: bool = False
 
     def play(self, bench: Bench, call: str, number: int) -> Outcome:
-        """Let one call fail, and look."""
+        """Run the scenario with one failing call and check that the server recovers."""
         bench.ready(self.stored)
         self._act(bench, call, number, outcome := Outcome())
         bench.judge(outcome)
         return outcome
 
     def survey(self, bench: Bench) -> dict[str, int]:
-        """How often each call is made."""
+        """Run the scenario without faults and return the count of each system call."""
         bench.ready(self.stored)
         self._act(bench, "", NOT_NOW, Outcome())
         return bench.faults.seen
@@ -107,7 +110,10 @@ class Scenario:
 
 
 def reload(bench: Bench) -> bool:
-    """SIGHUP, until its counters say what became of it: the log does so only now and then."""
+    """Send SIGHUP and return True if the reload succeeds.
+
+    The counters are used because the log is rate-limited.
+    """
     before = reloads(bench)
     bench.running.signal(signal.SIGHUP)
     deadline = time.monotonic() + DEADLINE_S
@@ -119,7 +125,7 @@ def reload(bench: Bench) -> bool:
 
 
 def reloads(bench: Bench) -> dict[str, int]:
-    """How many were taken over, and how many refused."""
+    """Return the counters of applied and rejected reloads."""
     names = ["reloads", "reloads_refused"]
     found: dict[str, int] | None = None
     while found is None and not bench.running.has_ended():
@@ -128,7 +134,7 @@ def reloads(bench: Bench) -> dict[str, int]:
 
 
 def replacement(bench: Bench) -> bool:
-    """A worker dies."""
+    """Kill a worker and return True if it is replaced and the server responds."""
     victim = bench.kill_worker()
     deadline = time.monotonic() + DEADLINE_S
     while time.monotonic() < deadline and not bench.running.has_ended():
@@ -139,7 +145,7 @@ def replacement(bench: Bench) -> bool:
 
 
 def one_more_worker(bench: Bench) -> bool:
-    """SIGTTIN: a new generation of workers; then, with nothing failing any more, one less."""
+    """Add a worker with SIGTTIN, then remove it again with faults disabled."""
     if not generation_serves(bench, signal.SIGTTIN):
         return False
     bench.faults.stop()
@@ -147,9 +153,10 @@ def one_more_worker(bench: Bench) -> bool:
 
 
 def generation_serves(bench: Bench, number: int) -> bool:
-    """Whether the workers come that a signal asks for."""
+    """Send a signal and return True if the new generation of workers starts."""
     before = set(bench.workers())
-    wanted = WORKERS + (number == signal.SIGTTIN)  # whoever is being replaced just now
+    # not len(before), because a worker may be restarting
+    wanted = WORKERS + (number == signal.SIGTTIN)
     bench.running.signal(number)
     deadline = time.monotonic() + GENERATION_S
     while time.monotonic() < deadline and not bench.running.has_ended():
@@ -163,7 +170,7 @@ def generation_serves(bench: Bench, number: int) -> bool:
 
 
 def registrations_and_calls(bench: Bench) -> bool:
-    """Users come, refresh and go; the last of them is called."""
+    """Register, refresh, unregister and call; return True if everything got a 200."""
     booth, statuses = bench.booth, []
     for number in range(USERS):
         statuses.append(booth.register(f"user{number}"))
@@ -174,13 +181,13 @@ def registrations_and_calls(bench: Bench) -> bool:
 
 
 def commits(bench: Bench) -> bool:
-    """REGISTERs whose answers wait for the database."""
+    """Send REGISTERs whose responses wait for a database commit; True if all got a 200."""
     statuses = [bench.booth.register(f"user{number}") for number in range(3)]
     return {*statuses, bench.booth.register("user0", expires=0)} == {200}
 
 
 def commands(bench: Bench) -> bool:
-    """An operator asks."""
+    """Run some control commands and return True if all succeed."""
     asked = [
         bench.control("ul_dump", {}),
         bench.control("get_statistics", {"statistics": ["all"]}),
@@ -191,13 +198,13 @@ def commands(bench: Bench) -> bool:
 
 @dataclass(frozen=True)
 class Start(Scenario):
-    """A server is started: new, or where one was killed; with calls of itself or its children."""
+    """A start, fresh or after a kill, with faults in the supervisor or in its children."""
 
     of: str = "itself"
     again: bool = False
 
     def play(self, bench: Bench, call: str, number: int) -> Outcome:
-        """Let one call fail while it starts; a start that is refused is tried once more."""
+        """Make one call fail during startup; if the start fails, try once more."""
         outcome = Outcome()
         server = bench.fresh(self.stored, bench.left_behind() if self.again else None)
         bench.faults.order(call, number)
@@ -231,7 +238,7 @@ class Start(Scenario):
             outcome.problems.append(f"a refusal that is no sentence: {text[-1500:]!r}")
 
     def survey(self, bench: Bench) -> dict[str, int]:
-        """How often each call is made until it is up."""
+        """Return the count of each system call made until the server is up."""
         server = bench.fresh(self.stored, bench.left_behind() if self.again else None)
         bench.faults.order("", NOT_NOW)
         server.begin(self.of)
@@ -242,10 +249,10 @@ class Start(Scenario):
 
 @dataclass(frozen=True)
 class Stop(Scenario):
-    """A server is asked to stop; the next one finds all that it knew."""
+    """A shutdown with faults, after which a restarted server must have all the data."""
 
     def play(self, bench: Bench, call: str, number: int) -> Outcome:
-        """Let one call fail meanwhile, and look at what the next server has."""
+        """Make one call fail during shutdown, restart the server and check its data."""
         server = bench.ready(self.stored)
         self._act(bench, call, number, outcome := Outcome())
         problems = outcome.problems
@@ -264,14 +271,14 @@ class Stop(Scenario):
         return outcome
 
     def survey(self, bench: Bench) -> dict[str, int]:
-        """How often each call is made."""
+        """Run the scenario without faults and return the count of each system call."""
         counts = super().survey(bench)
         bench.discard()
         return counts
 
 
 def end(bench: Bench) -> bool:
-    """SIGTERM, and the end in time."""
+    """Send SIGTERM and return True if the server exits in time with status 0 or 1."""
     with suppress(ServerFailed):
         return bench.running.finish() in {0, 1}
     return False
@@ -304,11 +311,11 @@ SCENARIOS: Final = (
 # -- the run --------------------------------------------------------------------------------------
 
 
-MISSES = 2  # numbers that were not reached before a series ends
+MISSES = 2  # unreached call numbers in a row that end a series
 
 
 class Run:
-    """What was tried, and what came of it."""
+    """The counters and failures of a fault injection run."""
 
     def __init__(self, bench: Bench, chance: random.Random) -> None:
         self.bench, self.chance = bench, chance
@@ -319,7 +326,7 @@ class Run:
         self.failures: list[dict[str, Any]] = []
 
     def attempt(self, scenario: Scenario, call: str, number: int) -> bool:
-        """One fault; whether it came to it."""
+        """Inject one fault and return True if the call was reached."""
         outcome = scenario.play(self.bench, call, number)
         self.tried[scenario.name] += 1
         self.hit[scenario.name] += outcome.failed
@@ -333,7 +340,7 @@ class Run:
         return outcome.failed
 
     def series(self, scenario: Scenario, call: str, seen: int, args: argparse.Namespace) -> None:
-        """All numbers of one call in one scenario."""
+        """Make each occurrence of one system call fail in turn, in one scenario."""
         misses = 0
         for number in range(1, args.upto + 1):
             misses = 0 if self.attempt(scenario, call, number) else misses + 1
@@ -344,7 +351,7 @@ class Run:
             self.attempt(scenario, call, number)
 
     def survey(self, words: list[str]) -> dict[tuple[Scenario, str], int]:
-        """How often each call is made in each scenario, as far as they are wanted."""
+        """Return the count of each system call in each scenario that `words` selects."""
         found: dict[tuple[Scenario, str], int] = {}
         for scenario in SCENARIOS:
             names = {call: f"{scenario.name} {call}" for call in CALLS}
@@ -354,14 +361,14 @@ class Run:
         return found
 
     def sample(self, found: dict[tuple[Scenario, str], int], args: argparse.Namespace) -> None:
-        """Some faults of all, each call of each scenario as likely as the others."""
+        """Inject random faults, with every (scenario, call) pair equally likely."""
         pairs = sorted(found, key=lambda pair: (pair[0].name, pair[1]))
         for _ in range(args.sample):
             scenario, call = self.chance.choice(pairs)
             self.attempt(scenario, call, self.chance.randint(1, min(found[scenario, call], 2_000)))
 
     def everything(self, found: dict[tuple[Scenario, str], int], args: argparse.Namespace) -> None:
-        """All that is wanted, with a line about each series."""
+        """Run all selected series and print a line for each."""
         for (scenario, call), seen in found.items():
             began, before = time.monotonic(), self.tried[scenario.name]
             self.series(scenario, call, seen, args)
@@ -375,7 +382,7 @@ class Run:
 
 
 def run(args: argparse.Namespace, folder: Path) -> dict[str, Any]:
-    """The report."""
+    """Run the test and return the report."""
     began = time.monotonic()
     faults = CallFaults(folder / "orders")
     environment = faults.environment(build_library(folder))

@@ -1,15 +1,16 @@
-"""Calls whose server dies: two nodes, and an address that moves from one to the other.
+"""Failover test: calls survive when the virtual IP moves from one node to the other.
 
     python -m loadtests.reliability.failover [--calls 200] [--how kill|move|return] [--seed N]
 
-Two nodes in network namespaces (root only) listen on one virtual address, which the first of them
-has. When all calls are up, a third of them ringing, every process of the first node is killed (-9),
-or goes on living without the address (--how move), and the address moves to the second. Ringing
-calls are answered or cancelled then, others acknowledged, re-invited, pinged, hung up by a side
-or by their lifetime. With --how return the first node is started again meanwhile, and gets the
-address back before they end. Each call has to come to the end that its telephones want, and to be
-counted once.
-Exit status 1: something does not add up; 77: this process may not make namespaces.
+Two nodes in network namespaces (requires root) listen on a virtual IP, held by the first. When all
+calls are up, a third of them still ringing, the first node is killed with SIGKILL, or keeps running
+with --how move, and the virtual IP moves to the second node.
+
+Ringing calls are then answered or cancelled. The others are ACKed, re-INVITEd, pinged, hung up, or
+ended by their lifetime. With --how return the first node restarts and gets the virtual IP back
+before the calls end. Every call must end as its phones intend and be counted once.
+
+Exit status: 1 if a check fails, 77 if namespaces are not permitted.
 """
 
 from __future__ import annotations
@@ -91,7 +92,7 @@ seed_fallback_interval = 1
 
 
 class Node(Sipherd):
-    """One node, in its namespace."""
+    """A node of the failover pair, in its own network namespace."""
 
     def __init__(self, network: Network, folder: Path, number: int, calls: int, life: int) -> None:
         super().__init__(folder, port=5060)
@@ -114,7 +115,7 @@ class Node(Sipherd):
         return self.network.within(self.number, super().command())
 
     def wait_ready(self, deadline: float) -> None:
-        """Wait until the control socket answers."""
+        """Wait until the control socket responds."""
         while time.monotonic() < deadline:
             if self.process is None or self.process.poll() is not None:
                 break
@@ -127,7 +128,7 @@ class Node(Sipherd):
         raise ServerFailed(f"node {self.number} does not start:\n{self.log[-4000:]}")
 
     def is_whole(self) -> bool:
-        """Whether it says that it is synced and follows its peer."""
+        """Return True if the node reports that it is synced and all its peer links are up."""
         try:
             clusters = self.ctl("clusterer_list_cap")["Clusters"]
             nodes = self.ctl("clusterer_list")["Clusters"][0]["Nodes"]
@@ -137,12 +138,12 @@ class Node(Sipherd):
         return states == {"Ok"} and all(node["link_state"] == "Up" for node in nodes)
 
     def is_active(self) -> bool:
-        """Whether it acts for the address."""
+        """Return True if the node's sharing tag for the virtual IP is active."""
         tags = self.ctl("clusterer_list_shtags")
         return any(tag["Tag"].startswith("vip") and tag["State"] == "active" for tag in tags)
 
     def books(self) -> dict[str, Any]:
-        """What it counts."""
+        """Return the node's dialog list summary, dialog counters and profile size."""
         dialogs = self.ctl("dlg_list")
         states = Counter(one["state"] for one in dialogs["Dialogs"])
         counts = self.statistics("dialog:active_dialogs", "dialog:early_dialogs")
@@ -156,7 +157,7 @@ class Node(Sipherd):
         }
 
     def records(self) -> list[dict[str, Any]]:
-        """The lines of its CDR file."""
+        """Return the parsed lines of the node's CDR file."""
         path = self.directory / "cdr.jsonl"
         return [json.loads(row) for row in path.read_text().splitlines()] if path.exists() else []
 
@@ -165,7 +166,7 @@ class Node(Sipherd):
 
 
 class Run:
-    """All calls of one run, and the failover in the middle of them."""
+    """The calls of one run, with a failover in the middle."""
 
     def __init__(self, network: Network, nodes: list[Node], args: argparse.Namespace) -> None:
         self.network, self.nodes, self.args = network, nodes, args
@@ -218,7 +219,7 @@ class Run:
             line.close()
 
     async def compare(self, nodes: list[Node]) -> None:
-        """How many calls are up, and what the nodes count once they have heard of all endings."""
+        """Record the live calls and the nodes' counts, waiting until they agree."""
         for _ in range(20):
             await asyncio.sleep(0.25)
             live = sum(call.is_up and not call.hung_up.is_set() for call in self.calls)
@@ -228,17 +229,17 @@ class Run:
                 return
 
     def look(self, nodes: list[Node]) -> dict[int, dict[str, Any]]:
-        """What the nodes count."""
+        """Return the dialog counts of each node."""
         return {node.number: node.books() for node in nodes}
 
     def end_by_command(self) -> None:
-        """An operator ends calls at the node that does not act for them."""
+        """End the "operator" calls with a control command on the standby node."""
         for call in self.calls:
             if call.kind == "operator":
                 self.nodes[1].ctl("dlg_end_dlg", dialog_id=call.call_id)
 
     def fail_over(self) -> None:
-        """The first node dies, or loses the address; the second has it."""
+        """Kill the first node unless --how is move, and move the virtual IP to the second."""
         first, second = self.nodes
         if self.args.how != "move":
             first.kill_everything()
@@ -249,7 +250,7 @@ class Run:
         self.seen["seconds_to_active"] = round(time.monotonic() - began, 2)
 
     def bring_back(self) -> None:
-        """The first node is started again, with the tables it had, and gets the address back."""
+        """Restart the first node with its old tables and move the virtual IP back to it."""
         first = self.nodes[0]
         first.start(30.0)
         if not wait_until(first.is_whole, 20.0, 0.1):
@@ -260,14 +261,14 @@ class Run:
 
 
 def endings(run: Run) -> dict[str, Any]:
-    """What is left on the second node, and whether each call has its one record on one of them."""
+    """Return the second node's leftover dialogs and the calls without one correct CDR."""
     second = run.nodes[1]
 
     def records() -> list[dict[str, Any]]:
         return [line for node in run.nodes for line in node.records()]
 
     wait_until(lambda: len(records()) >= len(run.calls), 20.0, 0.25)
-    time.sleep(0.5)  # for one too many
+    time.sleep(0.5)  # give duplicates time to appear
     lines = records()
     by_call = Counter(line["call_id"] for line in lines)
     told = {line["call_id"]: (line["reason"], line["code"]) for line in lines}
@@ -280,7 +281,7 @@ def endings(run: Run) -> dict[str, Any]:
 
 
 def perform(args: argparse.Namespace, folder: Path) -> tuple[dict[str, Any], bool]:
-    """The report, and whether all of it is as it must be."""
+    """Run the test and return the report and whether it passed."""
     began = time.monotonic()
     with Network() as network:
         folders = [folder / name for name in ("first", "second")]
@@ -340,7 +341,7 @@ def perform(args: argparse.Namespace, folder: Path) -> tuple[dict[str, Any], boo
 
 
 def arguments(*words: str) -> argparse.Namespace:
-    """What the command line says."""
+    """Parse the command line."""
     parser = options(
         __doc__,
         calls=200,

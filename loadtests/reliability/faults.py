@@ -1,12 +1,13 @@
-"""Real clusters under faults: what was acknowledged stays, what was removed stays away.
+"""Real clusters under faults: confirmed bindings survive and removed ones stay removed.
 
     python -m loadtests.reliability.faults [SCENARIO ...] [--seconds 10] [--seed N] [--list]
 
-Nodes in network namespaces (root only) share registrations over links that lose packets
-(loadtests/machine/bad_links.py). Telephones register, refresh and unregister at all of them while
-the fault lasts, and go on when it is over. Then all nodes must hold the same within five seconds,
-every registration with a 200 and no other. Exit status 1: they do not; 2: this process may not make
-namespaces.
+Nodes in network namespaces (requires root) replicate registrations over lossy links
+(loadtests/machine/bad_links.py). Phones register, refresh and unregister at all nodes during and
+after the fault. Within five seconds of its end, all nodes must have exactly the registrations that
+got a 200.
+
+Exit status: 1 if they do not, 77 if namespaces are not permitted.
 """
 
 from __future__ import annotations
@@ -30,18 +31,17 @@ from loadtests.phones.agents import Registrant, Tally
 from loadtests.phones.wire import Line
 from loadtests.results.command import options
 
-# Telephones that register, refresh and unregister at any node, and remember what was
-# acknowledged.
+# Phones that register, refresh and unregister at any node and record what was confirmed.
 #
-# They come in waves, so that between two of them the nodes can be seen to hold the same. One that
-# gets no answer asks another node the next time, as telephones do; what became of its request it
-# cannot know, until a later one is acknowledged.
+# They send in waves, so that the nodes can be compared in the pauses. After a timeout a phone tries
+# another node next, as real phones do. The result of the timed-out request is unknown until a later
+# one is confirmed.
 
 
 SIP_PORT: Final = 5060
 WAVE_S: Final = 1.2
-BUSY_S: Final = 0.6  # of each wave
-PATIENCE_S: Final = 5.0  # of three repetitions, and then it gives up
+BUSY_S: Final = 0.6  # active part of each wave
+PATIENCE_S: Final = 5.0  # allows three retransmissions
 EXPIRES: Final = 3_600
 TOGETHER: Final = 50
 Place = tuple[str, int]
@@ -49,7 +49,7 @@ Place = tuple[str, int]
 
 @dataclass(frozen=True)
 class Operation:
-    """One REGISTER: whether it was to bind or to remove the contact, and where it was sent."""
+    """One REGISTER: whether it adds or removes the binding, and which node it was sent to."""
 
     cseq: int
     binds: bool
@@ -58,17 +58,17 @@ class Operation:
 
 
 class Telephone(Registrant):
-    """One that remembers what became of its requests."""
+    """A phone that records the outcome of each of its REGISTERs."""
 
     def __init__(self, user: str, line: Line, home: int) -> None:
         super().__init__(user, line, Tally())
         self.home = home
         self.confirmed: Operation | None = None
-        self.unanswered: list[Operation] = []  # after the confirmed one
+        self.unanswered: list[Operation] = []  # timed out since the last confirmed one
         self.history: list[str] = []
 
     async def tell(self, binds: bool, node: int, place: Place) -> bool:
-        """Send a REGISTER until it is answered; whether it was, with 200."""
+        """Register or unregister at a node and return True if the response is 200."""
         operation = Operation(self.cseq + 1, binds, node, time.time())
         answer = await self.ask(EXPIRES if binds else 0, PATIENCE_S, place)
         status = answer.status if answer else 0
@@ -87,7 +87,7 @@ class Telephone(Registrant):
             self.unanswered.append(operation)
 
     def judge(self, cseq: int | None) -> str:
-        """What a node that has this contact (None: no contact) made of the last word."""
+        """Classify a node's stored CSeq (None: no binding) as "well", "lost" or "resurrected"."""
         sure = self.confirmed
         if sure is None:
             return "well"
@@ -98,7 +98,7 @@ class Telephone(Registrant):
 
 
 class Load:
-    """All telephones."""
+    """All phones of a run and their counters."""
 
     def __init__(self, places: dict[int, Place], seed: int, roaming: bool) -> None:
         self.places, self.roaming = places, roaming
@@ -108,7 +108,7 @@ class Load:
         self.stopped = asyncio.Event()
 
     async def open(self, quiet: int, busy: int) -> None:
-        """Register everybody once; `quiet` ones do nothing after that."""
+        """Create and register all phones. The `quiet` ones send nothing afterwards."""
         lines = [await Line.open(next(iter(self.places.values())), HERE) for _ in range(8)]
         nodes = list(self.places)
         for number in range(quiet + busy):
@@ -120,7 +120,7 @@ class Load:
             await asyncio.gather(*(self._do(each, True, each.home) for each in some))
 
     async def run(self) -> None:
-        """Until stopped: each busy telephone at its own pace, in waves."""
+        """Run each busy phone at its own pace, in waves, until stopped."""
         busy = [each for each in self.telephones if each.user.startswith("busy")]
         await asyncio.gather(*(self._live(each) for each in busy))
 
@@ -148,7 +148,7 @@ class Load:
         return done
 
     def verdict(self, contacts: dict[str, int]) -> dict[str, list[str]]:
-        """Who is lost and who has come back from the dead in what one node has."""
+        """Group the phones by whether one node's bindings are correct, lost or resurrected."""
         found: dict[str, list[str]] = {"well": [], "lost": [], "resurrected": []}
         for each in self.telephones:
             cseq = contacts.get(each.user)
@@ -162,14 +162,14 @@ class Load:
 
 HEALED_S: Final = 5.0
 GIVE_UP_S: Final = 60.0
-REPORT_S: Final = 0.3  # how old what a node says of itself may be
-AFTER_S: Final = 2.0  # of load, at least, after the fault
+REPORT_S: Final = 0.3  # maximum age of a node's status report
+AFTER_S: Final = 2.0  # minimum duration of load after the fault
 QUIET, BUSY = 300, 100
 Found = dict[str, Any]
 
 
 class Run:
-    """One scenario."""
+    """One run of a fault scenario."""
 
     def __init__(self, scenario: Scenario, links: Links, nodes: list[FaultNode], seed: int) -> None:
         self.scenario, self.links, self.nodes = scenario, links, nodes
@@ -177,7 +177,7 @@ class Run:
         self.load = Load(places, seed, scenario.roaming)
 
     async def play(self, seconds: float) -> Found:
-        """The whole of it; what was found."""
+        """Run the scenario under load and return the results."""
         await self.load.open(QUIET, BUSY)
         await asyncio.to_thread(settle, self.nodes)
         running = asyncio.create_task(self.load.run())
@@ -197,7 +197,7 @@ class Run:
         return {"equal_s": first, "equal_after_load_s": last, **found}
 
     def judge(self) -> Found:
-        """What the nodes hold, against what the telephones were told."""
+        """Compare the nodes' bindings with what was confirmed to the phones."""
         verdicts = [self.load.verdict(node.contacts()) for node in self.nodes]
         lost = {tale for each in verdicts for tale in each["lost"]}
         back = {tale for each in verdicts for tale in each["resurrected"]}
@@ -214,10 +214,10 @@ class Run:
 
 
 def wait_equal(nodes: list[FaultNode], since: float) -> float | None:
-    """Seconds from then until all nodes hold the same; None: they never did."""
+    """Wait until all nodes agree; return the seconds from `since`, or None on timeout."""
     while (found := time.monotonic() - since) < GIVE_UP_S:
         if are_equal(nodes):
-            time.sleep(REPORT_S)  # what they said may have been true before
+            time.sleep(REPORT_S)  # the status reports may be stale
             if are_equal(nodes):
                 return round(found, 2)
         time.sleep(0.05)
@@ -225,7 +225,7 @@ def wait_equal(nodes: list[FaultNode], since: float) -> float | None:
 
 
 def perform(scenario: Scenario, args: argparse.Namespace, folder: Path) -> Found:
-    """One scenario, on nodes of its own."""
+    """Run one scenario on fresh nodes and return the results."""
     began = time.monotonic()
     with Links(scenario.nodes, args.seed) as links:
         nodes = make_nodes(links, folder, more=scenario.settings)
@@ -249,7 +249,7 @@ def perform(scenario: Scenario, args: argparse.Namespace, folder: Path) -> Found
 
 
 def is_good(found: Found) -> bool:
-    """Whether a scenario ended as it must."""
+    """Return True if a scenario's results pass all checks."""
     equal_s = found["equal_s"]
     return (
         equal_s is not None
@@ -262,7 +262,7 @@ def is_good(found: Found) -> bool:
 
 
 def arguments() -> argparse.Namespace:
-    """What the command line says."""
+    """Parse the command line."""
     parser = options(__doc__, seconds=(10.0, "how long a fault lasts"), seed=int(time.time()))
     parser.add_argument("scenarios", nargs="*", metavar="SCENARIO", help="all when none is named")
     parser.add_argument("--keep", help="beginning of the names under which logs are kept")

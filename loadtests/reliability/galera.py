@@ -1,11 +1,13 @@
-"""Two servers on a Galera cluster of three, behind haproxy: conflicts, deaths, a lost majority.
+"""Two servers on a three-node Galera cluster behind HAProxy: conflicts, crashes, quorum loss.
 
     python -m loadtests.reliability.galera [--seconds 10] [--users 40] [--deaths 3] [--idle 2]
 
-Both servers register the same phones at the same moment, so that their transactions meet and lose;
-then database servers are killed in turn, then all but one. Every 200 must be in the table, in
-write-through as in sql-only, and what one server has answered the other must find.
-Needs the Debian packages mariadb-server, galera-4, haproxy and rsync.
+Both servers register the same phones at the same time, so that their transactions conflict. Then
+the database nodes are killed in turn, and finally all but one. Every REGISTER that got a 200 must
+be in the table, in write-through and in sql-only mode, and a binding confirmed by one server must
+be visible to the other.
+
+Requires the Debian packages mariadb-server, galera-4, haproxy and rsync.
 """
 
 from __future__ import annotations
@@ -40,8 +42,8 @@ from workers.storage.setup import create
 
 PROVIDERS = ("/usr/lib/galera/libgalera_smm.so", "/usr/lib/libgalera_smm.so")
 START_S, SYNCED_S = 10.0, 60.0
-SYNC_WAIT = "SET%20SESSION%20wsrep_sync_wait=3"  # what was committed elsewhere is waited for
-# How soon the others agree that a silent one is gone; Galera's own times are some five seconds.
+SYNC_WAIT = "SET%20SESSION%20wsrep_sync_wait=3"  # wait for commits made on other nodes
+# Faster failure detection than Galera's default of about five seconds.
 PATIENCE = (
     "evs.keepalive_period=PT0.3S;evs.suspect_timeout=PT1.5S;evs.inactive_check_period=PT0.3S;"
     "evs.inactive_timeout=PT3S;evs.install_timeout=PT3S"
@@ -63,18 +65,18 @@ listen database
 
 
 def provider() -> str:
-    """Where Debian's package galera-4 has put its library; "" when it is not there."""
+    """Return the path of the library from Debian's galera-4, or "" if it is not installed."""
     return next((path for path in PROVIDERS if Path(path).exists()), "")
 
 
 class GaleraNode(MariaDb):
-    """One server of a cluster; it must be told who the others are before it starts."""
+    """One MariaDB node of a Galera cluster. Call `join` before starting it."""
 
-    start_s = 240.0  # it copies everything first
+    start_s = 240.0  # includes a full state transfer
 
     def __init__(self, folder: Path, address: str) -> None:
         super().__init__(folder)
-        if os.geteuid() == 0:  # as root, rsync would write as nobody
+        if os.geteuid() == 0:  # as root, rsync would write as the unprivileged default user
             for place in (folder, *folder.rglob("*")):
                 shutil.chown(place, "mysql")
             self.user = ["--user=mysql"]
@@ -83,7 +85,7 @@ class GaleraNode(MariaDb):
         self.increment = f"{address}:{free_port()}"
 
     def join(self, peers: list[str]) -> None:
-        """Be one of these; the first start of a cluster has none."""
+        """Set the peers to join at the next start; with none, bootstrap a new cluster."""
         host = self.address_here.partition(":")[0]
         self.options = (
             "--wsrep-on=ON",
@@ -102,7 +104,7 @@ class GaleraNode(MariaDb):
         )
 
     def status(self, name: str) -> str:
-        """One of Galera's own figures; "" when the server does not answer."""
+        """Return a wsrep status variable, or "" if the server does not respond."""
         try:
             return self.sql(f"SHOW STATUS LIKE 'wsrep_{name}'").partition("\t")[2].strip()
         except subprocess.CalledProcessError:
@@ -113,7 +115,7 @@ class GaleraNode(MariaDb):
 
 
 class Cluster:
-    """So many servers, and the port at which haproxy spreads connections over them."""
+    """A Galera cluster with HAProxy balancing connections on `port`."""
 
     def __init__(self, folder: Path, size: int, idle_s: float = 3_600.0) -> None:
         self.idle = round(idle_s * 1_000)
@@ -128,7 +130,7 @@ class Cluster:
             self.nodes.append(GaleraNode(place, f"127.0.0.{10 + number}"))
 
     def start(self) -> None:
-        """All servers, one after the other, and haproxy."""
+        """Start the nodes one after the other, then HAProxy."""
         for number, node in enumerate(self.nodes):
             node.join([peer.address_here for peer in self.nodes[:number]])
             node.start()
@@ -153,28 +155,28 @@ class Cluster:
             return probe.connect_ex(("127.0.0.1", self.port)) == 0
 
     def kill(self, number: int) -> None:
-        """End a server at once."""
+        """Kill a node with SIGKILL."""
         self.nodes[number].signal(signal.SIGKILL)
 
     def revive(self, number: int) -> None:
-        """Start it again: it gets what it has missed from the others."""
+        """Restart a node, which catches up from the others."""
         node = self.nodes[number]
         node.join([peer.address_here for peer in self.nodes if peer is not node])
         node.start()
 
     def url(self, database: str) -> str:
-        """The database by way of haproxy; what another server has committed is waited for."""
+        """Return a database URL via HAProxy that waits for commits made on other nodes."""
         node = self.nodes[0]
         direct = node.url(database)
         return direct.replace(f":{node.port}/", f":{self.port}/") + "?init_command=" + SYNC_WAIT
 
     def conflicts(self) -> int:
-        """Transactions that lost against another server's, refused or broken off."""
+        """Return the number of certification failures and aborted transactions on all nodes."""
         names = ("local_cert_failures", "local_bf_aborts")
         return sum(int(node.status(name) or 0) for node in self.nodes for name in names)
 
     def wait_synced(self) -> None:
-        """Until all that are up have everything."""
+        """Wait until all running nodes have applied their receive queue."""
         deadline = time.monotonic() + SYNCED_S
         for node in self.nodes:
             while node.status("local_recv_queue") not in {"0", ""}:
@@ -182,7 +184,7 @@ class Cluster:
                 time.sleep(0.05)
 
     def stop(self) -> None:
-        """End all of it."""
+        """Stop HAProxy and all nodes."""
         if self.haproxy is not None:
             self.haproxy.kill()
             self.haproxy.wait()
@@ -190,13 +192,11 @@ class Cluster:
             node.stop()
 
 
-SYNC_WAIT = (
-    "SET%20SESSION%20wsrep_sync_wait=3"  # reads and writes first wait for what was committed
-)
+SYNC_WAIT = "SET%20SESSION%20wsrep_sync_wait=3"  # reads and writes wait for earlier commits
 
 
 def is_installed() -> bool:
-    """Whether the cluster can be started on this machine."""
+    """Return True if Galera, HAProxy and rsync are installed."""
     return bool(provider() and shutil.which("haproxy") and shutil.which("rsync"))
 
 
@@ -205,28 +205,28 @@ def is_installed() -> bool:
 
 ANSWER = re.compile(r"SIP/2.0 (\d+).*Call-ID: (\w+)-(\w+)\r.*CSeq: (\d+)", re.DOTALL)
 MODES = ("single-instance-sql-write-through", "sql-only")
-PATIENCE_S = 3.0  # for the answers of a round: longer than wait_seconds
+PATIENCE_S = 3.0  # response timeout of a round; longer than wait_seconds
 BACK_S = 60.0
 
 
 def phone_of(node: Node) -> Phone:
-    """One that calls, and that users register by."""
+    """Return a phone that registers users and makes calls at a node."""
     return Phone("caller", ("127.0.0.1", node.port))
 
 
 class Writers:
-    """The same users at every server: each says that it is at the first one's address."""
+    """Registers the same users with the same contact at every server."""
 
     def __init__(self, nodes: list[Node], users: int) -> None:
         self.phones = [phone_of(node) for node in nodes]
         self.users = [f"u{number}" for number in range(users)]
         self.cseq = 0
         self.answers: Counter[int] = Counter()
-        self.promised: dict[tuple[str, str], int] = {}  # whose, by whom: the last CSeq
+        self.promised: dict[tuple[str, str], int] = {}  # (user, server) -> last CSeq that got a 200
         self.silence = self.longest = 0.0
 
     def round(self) -> None:
-        """All users at all servers at once; note what is promised."""
+        """Register all users at all servers at once and record the 200 responses."""
         self.cseq += 1
         for user in self.users:
             for number, phone in enumerate(self.phones):
@@ -237,7 +237,7 @@ class Writers:
         while waiting and (left := began + PATIENCE_S - time.monotonic()) > 0:
             for sock in select.select([phone.sock for phone in self.phones], [], [], left)[0]:
                 found = ANSWER.match(sock.recv(65_535).decode())
-                if found is None:  # the servers ping who comes from another port than it says
+                if found is None:  # a NAT keepalive, sent because source port and Contact differ
                     continue
                 status, server, user, cseq = found.groups()
                 self.answers[int(status)] += 1
@@ -252,14 +252,14 @@ class Writers:
         self.longest = max(self.longest, self.silence)
 
     def run(self, seconds: float) -> int:
-        """Round after round; how many."""
+        """Run rounds for `seconds` and return their number."""
         ends, before = time.monotonic() + seconds, self.cseq
         while time.monotonic() < ends:
             self.round()
         return self.cseq - before
 
     def broken(self, cluster: Cluster, alive: int) -> list[str]:
-        """Promises that a server of the cluster does not keep: the row of each user is as new."""
+        """Return the confirmed registrations whose row on database node `alive` is too old."""
         cluster.wait_synced()
         query = "SELECT username, callid, cseq FROM location"
         lines = cluster.nodes[alive].sql(query, "sipherd").splitlines()
@@ -280,7 +280,7 @@ class Writers:
 
 @contextmanager
 def servers(folder: Path, url: str, mode: str) -> Iterator[list[Node]]:
-    """Two servers on one database."""
+    """Run two sipherd servers on one database."""
     nodes = []
     try:
         for name in ("one", "two"):
@@ -295,12 +295,12 @@ def servers(folder: Path, url: str, mode: str) -> Iterator[list[Node]]:
 
 
 def repeated(nodes: list[Node]) -> int:
-    """Transactions that the servers have tried again."""
+    """Return the number of database transactions that the servers have retried."""
     return sum(int(node.ctl("db_status")["databases"][0]["repeated"]) for node in nodes)
 
 
 def visible(nodes: list[Node], tries: int) -> int:
-    """How many phones one server had registered and the other did not find at once."""
+    """Register at one server, call via the other, and return the number of failed lookups."""
     phones = [phone_of(node) for node in nodes]
     missed = 0
     for number in range(tries):
@@ -321,7 +321,7 @@ def visible(nodes: list[Node], tries: int) -> int:
 
 
 def try_mode(folder: Path, cluster: Cluster, mode: str, args: argparse.Namespace) -> list[str]:
-    """Conflicts, deaths, and a lost majority, in one mode; what went wrong."""
+    """Test conflicts, crashes and quorum loss in one storage mode; return the failures."""
     failures: list[str] = []
     cluster.nodes[0].sql("DELETE FROM location", "sipherd")
     with servers(folder, cluster.url("sipherd"), mode) as nodes:
@@ -367,7 +367,7 @@ def try_mode(folder: Path, cluster: Cluster, mode: str, args: argparse.Namespace
 
 
 def main() -> int:
-    """Run, print, judge."""
+    """Run the test, print the failures and return the exit status."""
     parser = options(__doc__, seconds=10.0, users=40, deaths=3, idle=3_600.0)
     args = parser.parse_args()
     if not is_installed():

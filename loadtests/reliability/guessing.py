@@ -1,10 +1,11 @@
-"""Ten thousand wrong passwords, none of which may get in.
+"""Password guessing test: none of ten thousand wrong passwords may be accepted.
 
     python -m loadtests.reliability.guessing [--tries 10000] [--users 10] [--lines 50]
 
-Every guess is well-formed, has a nonce of the server and counts it up as a phone would; half of the
-users exist. The right password is tried before and after, so that the server is known to have been
-listening. Prints JSON; exit status 1 if a guess got in, or a right password did not.
+Every guess is well-formed, uses a nonce from the server and increments the nonce count as a phone
+would. Half of the users exist. The correct password is tried before and after to show that
+authentication works. Prints JSON. The exit status is 1 if a guess is accepted or the correct
+password is rejected.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ urls = ["sqlite:///users.db"]
 
 
 class Guesser(Phone):
-    """One line: a user, and the newest answer."""
+    """A phone that tries passwords for one user and stores the latest response."""
 
     def __init__(self, server: tuple[str, int], user: str) -> None:
         super().__init__(quote(user), server)
@@ -41,7 +42,7 @@ class Guesser(Phone):
         self.last_line = ""
 
     def present(self, line: str = "") -> int:
-        """Send a REGISTER with these credentials, or without any; the status of the answer."""
+        """Send a REGISTER with the given Authorization header, if any; return the status."""
         self.last_line = line
         headers = f"Contact: {self.contact}\r\n{line}"
         self.send(self.request("REGISTER", headers=headers, call_id=f"g-{self.address}"))
@@ -49,7 +50,7 @@ class Guesser(Phone):
         return self.answer.status
 
     def guess(self, password: str, number: int) -> int:
-        """Register with a password, by one or the other algorithm."""
+        """Try to register with a password; `number` selects the digest algorithm."""
         if not self.login.challenge:
             self.present()
         self.login.learn(self.answer, number)
@@ -58,7 +59,7 @@ class Guesser(Phone):
 
 
 def run(tries: int, users: int, lines: int) -> dict[str, object]:
-    """Guess; what came of it."""
+    """Run the guesses against a new server and return the report."""
     with tempfile.TemporaryDirectory() as folder:
         server = Sipherd(Path(folder), settings=SETTINGS)
         config = ("-c", str(server.config_path))
@@ -90,7 +91,7 @@ def run(tries: int, users: int, lines: int) -> dict[str, object]:
 
 
 def main() -> int:
-    """Run, print, judge."""
+    """Run the test, print the report and return the exit status."""
     parser = options(__doc__, tries=10_000, users=10, lines=50)
     args = parser.parse_args()
     found = run(args.tries, args.users, args.lines)

@@ -1,20 +1,24 @@
-"""kill -9 of random processes at random moments, under registrations and calls.
+"""Kill random processes with SIGKILL at random times, under registrations and calls.
 
     python -m loadtests.reliability.kill_storm [--kills 300] [--roles all] [--seed N] [--phones 300]
 
-Without --roles it is workers that die. `all` means every kind of process but the supervisor, each
-kind by itself and all at the same time, on a node that writes registrations through to a database,
-tracks calls and shares both with a second node.
+By default only workers are killed. `--roles all` kills every role except the supervisor, all roles
+concurrently, on a node that uses write-through storage, tracks dialogs and replicates to a second
+node.
 
-Afterwards every registration that got its 200 is there and none other: in the table, in the
-database, on the other node; each call has come to its end and has one record; the tables are clean.
-The JSON says how fast the dead were replaced. Two delays are taken: until the new process exists
-(`replaced`), and for workers until a datagram that was sent to the dead one's socket or shard right
-after the kill is answered (`serving`). Meanwhile generator.c keeps the workers busy, so that kills
-hit them in the middle of something; it must not give up on anything either, unless storage dies: a
-REGISTER is then told to come again (503) as long as nobody can write it down, and a telephone that
-hears nothing for 32 s, since workers die sooner than they could say even that, begins anew.
-Exit status 1: one of these is not so.
+Afterwards exactly the registrations that got a 200 must be in the table, in the database and on the
+other node. Every call must have ended and have one CDR, and the tables must be intact.
+
+The JSON report gives two recovery times: until the new process exists (`replaced`) and, for
+workers, until a datagram sent to the killed worker's socket or shard right after the kill gets a
+response (`serving`).
+
+generator.c keeps the workers busy so that kills interrupt real work. None of its requests may time
+out unless the storage process is being killed. In that case a REGISTER gets 503 while it cannot be
+stored, and a phone starts over after a 32 s timeout, because workers may be killed before they can
+send the 503.
+
+Exit status: 1 if a check fails.
 """
 
 from __future__ import annotations
@@ -47,25 +51,25 @@ from proxy.shm import layout
 from workers.storage.setup import create
 from workers.tables.shared_files import PROCESSES
 
-# -- kill -9 of processes of a server by their roles, and how fast each is replaced ---------------
+# -- Kills a server's processes by role and measures how fast they are replaced -------------------
 
 
 LOOK_S = 0.002
-SOMETIMES_S = 0.02  # among all roles, where looking so often would take half of a processor
-PATIENCE_S = 5.0  # until there is another process
-BOOT_S = 20.0  # until it gives a sign of life
-BORN_DEAD = 0.2  # so many die before that; not all, or nothing would ever get done
-ROW = struct.Struct("<I4xQQ104x")  # of processes.table: pid, started_at, heartbeat
+SOMETIMES_S = 0.02  # poll interval for several roles; faster polling would use half a CPU
+PATIENCE_S = 5.0  # timeout for the replacement process to exist
+BOOT_S = 20.0  # timeout for its first heartbeat
+BORN_DEAD = 0.2  # fraction killed before their first heartbeat; the rest make progress
+ROW = struct.Struct("<I4xQQ104x")  # row of processes.table: pid, started_at, heartbeat
 
 
 class Killer:
-    """Kills one process of a role after the other; the roles at the same time."""
+    """Kills the processes of each role one at a time, with all roles in parallel."""
 
     def __init__(self, server: Sipherd, chance: random.Random, pause_s: float) -> None:
         self.server, self.chance, self.pause_s = server, chance, pause_s
         self.usual = {role: len(pids) for role, pids in processes.by_role(server.pid).items()}
         self.replaced: dict[str, list[float]] = defaultdict(list)  # milliseconds
-        self.up: dict[str, list[float]] = defaultdict(list)  # milliseconds to the sign of life
+        self.up: dict[str, list[float]] = defaultdict(list)  # milliseconds to the first heartbeat
         self.not_replaced = 0
         self.kills = 0
         self.look_s = LOOK_S
@@ -74,13 +78,13 @@ class Killer:
         self._seen_at = 0.0
 
     async def kill(self, roles: list[str], kills: int, on_kill: Callable[[str], object]) -> None:
-        """So many in all."""
+        """Kill processes of the given roles, `kills` times in total."""
         self._left = kills
         self.look_s = LOOK_S if len(roles) == 1 else SOMETIMES_S
         await asyncio.gather(*(self._keep_killing(role, on_kill) for role in roles))
 
     async def _keep_killing(self, role: str, on_kill: Callable[[str], object]) -> None:
-        """Kill one after the other; where they come up slowly, they live as long as that took."""
+        """Keep killing one role; a process that is slow to start gets as long to live."""
         pause_s = self.pause_s
         while True:
             await asyncio.sleep(self.chance.uniform(0.0, 2 * pause_s))
@@ -88,7 +92,7 @@ class Killer:
                 return
             victims = processes.by_role(self.server.pid).get(role)
             if not victims:
-                continue  # it has been missed, and counted
+                continue  # not replaced, which has already been counted
             victim = self.chance.choice(victims)
             self._left -= 1
             os.kill(victim, signal.SIGKILL)
@@ -119,7 +123,7 @@ class Killer:
         self.not_replaced += 1
 
     def _look(self) -> dict[str, list[int]]:
-        """The children now; those who ask at the same moment share the answer."""
+        """Return the children by role, cached briefly for concurrent callers."""
         if time.monotonic() > self._seen_at + self.look_s / 2:
             self._seen = processes.by_role(self.server.pid)
             self._seen_at = time.monotonic()
@@ -127,9 +131,9 @@ class Killer:
 
 
 def alive(server: Sipherd) -> set[int]:
-    """The processes that have given a sign of life, by the table that they share.
+    """Return the PIDs that have written a heartbeat to the shared process table.
 
-    Nobody is asked for it: whoever would have to answer may be dead just now.
+    The table is read directly because the control process may be down.
     """
     with (server.runtime_dir / PROCESSES).open("rb") as file:
         file.seek(layout.HEADER_BYTES)
@@ -142,7 +146,7 @@ def alive(server: Sipherd) -> set[int]:
 
 
 REPLACED_P99_MS = 100.0
-ENOUGH = 100  # deaths for a 99th percentile
+ENOUGH = 100  # kills needed for a 99th percentile
 WORKER = "udp worker"
 ROLES = (
     *(WORKER, "storage", "clusterer", "timekeeper", "control", "lookups", "notifier", "tracer"),
@@ -164,7 +168,7 @@ enabled = {lookups}
 
 
 class Storm:
-    """The load, the killer and the books of one run."""
+    """The traffic, the killer and the measurements of one run."""
 
     def __init__(self, server: Sipherd, args: argparse.Namespace) -> None:
         self.server, self.args = server, args
@@ -183,7 +187,7 @@ class Storm:
         self.lost_probes = self.in_setup_at_kills = 0
 
     def on_kill(self, role: str) -> None:
-        """A process has died a moment ago."""
+        """Count the calls in setup at a kill, and probe the server if a worker was killed."""
         self.in_setup_at_kills += self.traffic.in_setup
         if role == WORKER:
             self.traffic.spawn(self.probe(time.monotonic()))
@@ -192,7 +196,7 @@ class Storm:
             print(said, file=sys.stderr, flush=True)
 
     async def probe(self, killed: float) -> None:
-        """OPTIONS right after the kill, half of them for the dead: when is all answered?"""
+        """Send OPTIONS right after a kill and record the time until the last response."""
         last = 0.0
         answers: asyncio.Queue[float] = asyncio.Queue()
         for number in range(PROBES):
@@ -215,7 +219,7 @@ class Storm:
                 line.owners.pop(f"probe-{killed:.6f}-{number}", None)
 
     async def run(self) -> None:
-        """The whole storm, and the calm after it."""
+        """Run the kills under load and let the traffic finish."""
         await self.traffic.prepare()
         self.traffic.start()
         await asyncio.sleep(1.0)
@@ -225,7 +229,7 @@ class Storm:
 
 
 def latency(values: list[float]) -> dict[str, float]:
-    """Median, 99th percentile and worst, in milliseconds."""
+    """Return the median, 99th percentile and maximum in milliseconds."""
     ordered = sorted(values) or [0.0]
     return {
         name: round(ordered[int(share * (len(ordered) - 1))], 2)
@@ -234,7 +238,7 @@ def latency(values: list[float]) -> dict[str, float]:
 
 
 def world(args: argparse.Namespace, folder: Path) -> tuple[Sipherd, ClusterNode | None]:
-    """The server to torment, and the other node of its cluster if it has one."""
+    """Create the server under test and its cluster peer, if the roles need one."""
     if args.roles == [WORKER]:
         return Sipherd(folder, capacity=CAPACITY), None
     lookups = json.dumps("lookups" in args.roles)
@@ -244,7 +248,7 @@ def world(args: argparse.Namespace, folder: Path) -> tuple[Sipherd, ClusterNode 
 
 
 def in_database(file: Path) -> dict[str, set[str]]:
-    """Each user's contacts by the rows of `location`."""
+    """Return each user's contacts from the database's `location` table."""
     found: dict[str, set[str]] = {}
     with closing(sqlite3.connect(file)) as database:
         for user, contact in database.execute("SELECT username, contact FROM location"):
@@ -253,7 +257,7 @@ def in_database(file: Path) -> dict[str, set[str]]:
 
 
 def books(storm: Storm, folder: Path, other: ClusterNode | None) -> dict[str, Any]:
-    """Where each registration has to be, and what is left of the calls."""
+    """Check the bindings in every store, the CDRs and the leftover dialogs."""
     traffic, server = storm.traffic, storm.server
     found: dict[str, Any] = {"bindings": compare_bindings(traffic, contacts(server))}
     if other is None:
@@ -272,13 +276,13 @@ def books(storm: Storm, folder: Path, other: ClusterNode | None) -> dict[str, An
 
 
 def records_of(server: Sipherd, traffic: Traffic) -> list[str]:
-    """The Call-IDs of the records of our calls, each as often as it is there."""
+    """Return the Call-ID of each CDR for the test's calls, including duplicates."""
     ours = set(traffic.ended)
     return [row["call_id"] for row in records(server.directory) if row["call_id"] in ours]
 
 
 def is_complete(found: dict[str, Any]) -> bool:
-    """Whether nothing is missing, and nothing too much."""
+    """Return True if no binding, CDR or dialog is missing or left over."""
     places = [found[name] for name in ("bindings", "in_database", "on_other_node") if name in found]
     wrong = [place for place in places if place["missing"] or place["surplus"]]
     left = found.get("wrong_records") or found.get("calls_left")
@@ -286,7 +290,7 @@ def is_complete(found: dict[str, Any]) -> bool:
 
 
 def run(args: argparse.Namespace, folder: Path) -> tuple[dict[str, Any], bool]:
-    """The report, and whether all of it is as it must be."""
+    """Run the test and return the report and whether it passed."""
     server, other = world(args, folder)
     began = time.monotonic()
     with ExitStack() as stack:
@@ -333,12 +337,12 @@ def run(args: argparse.Namespace, folder: Path) -> tuple[dict[str, Any], bool]:
 
 
 def roles_of(text: str) -> list[str]:
-    """What `--roles` names."""
+    """Parse the `--roles` option."""
     roles = list(ROLES) if text == "all" else text.split(",")
     if unknown := set(roles) - set(ROLES):
         raise argparse.ArgumentTypeError(f"{unknown} is none of {ROLES}")
     if text == "all" and find_spec("aiohttp") is None:
-        roles.remove("lookups")  # which needs it
+        roles.remove("lookups")  # requires aiohttp
     return roles
 
 

@@ -1,17 +1,18 @@
-"""Mutated messages over real UDP: nothing may exit, leak, or keep a good message from its answer.
+"""Fuzz a server over UDP: no crash, no leak, and valid requests still get responses.
 
     python -m loadtests.reliability.mutate [--count 1000000] [--seed N]
 
-Where the system allows it, the run has a network namespace of its own, so that a mutated host name
-or address leads nowhere; where not, messages that name foreign hosts are left out.
+If permitted, the run uses a private network namespace so that mutated hosts and addresses lead
+nowhere. Otherwise messages that name foreign hosts are skipped.
 
-Memory: half of the messages bring the server to its high-water mark; it rests until the last
-transaction and its longest timer (Timer C, 181 s) are over; its anonymous memory is noted; then
-come the other half, the same rest, and the second reading. The difference, per million messages,
-must stay below 1 MB. Fewer than a million messages have not brought the server to its mark: they
-do not judge memory (tests/hostile/test_memory.py does, by counting objects).
-Exit status 1: a process ended, a good message got no answer, the log has a traceback, or memory
-grew.
+Memory check: the first half of the messages brings the server to its high-water mark. It then idles
+until the longest timer (Timer C, 181 s) has expired, and its anonymous memory is read. The same is
+done after the second half. The growth must be below 1 MB per million messages. Runs of under a
+million messages do not reach the high-water mark and skip this check (tests/hostile/test_memory.py
+counts objects instead).
+
+Exit status: 1 if a process exited, a valid request got no response, the log has a traceback, or
+memory grew.
 """
 
 from __future__ import annotations
@@ -37,11 +38,11 @@ from loadtests.results.command import options
 BATCH = 50  # fewer than the smallest receive buffer holds
 REST = 190.0  # longer than any timer runs (Timer C: 181 s)
 SLOPE_LIMIT = 1_000_000
-JUDGING = 1_000_000  # messages: 200,000 still find 3 to 8 MB per million of pages used first
+JUDGING = 1_000_000  # messages; at 200,000, first use of pages still adds 3 to 8 MB per million
 
 
 class Sender:
-    """The socket the mutants come from, and the callee behind `callee@`."""
+    """The socket that sends mutated messages, and the callee that INVITEs are routed to."""
 
     def __init__(self, server: Sipherd, seed: int, private: bool) -> None:
         self.server, self.private = server, private
@@ -62,13 +63,13 @@ class Sender:
         return sock, f"127.0.0.1:{port}"
 
     def register_callee(self) -> None:
-        """The binding that INVITEs for `callee` lead to."""
+        """Register the binding that INVITEs for `callee` are routed to."""
         line = f"Contact: <sip:callee@{self.callee_address}>\r\nExpires: 7200\r\n"
         self.number += 1
         self.sock.send(numbered(message("REGISTER", "callee", self.local, line), self.number))
 
     def send_batch(self) -> None:
-        """Fifty mutants."""
+        """Send `BATCH` mutated messages."""
         chance = self.mutator.chance
         done = 0
         while done < BATCH:
@@ -84,7 +85,7 @@ class Sender:
             done += 1
 
     def drain(self) -> list[bytes]:
-        """All that came back; calls that reach the callee are refused so that they end."""
+        """Return all pending responses, and reject the calls that have reached the callee."""
         found = []
         with suppress(BlockingIOError, ConnectionRefusedError):
             while True:
@@ -96,7 +97,7 @@ class Sender:
         return found
 
     def refuse(self, data: bytes) -> None:
-        """Answer a forwarded request, whatever its state, by copying what must be copied."""
+        """Respond to a forwarded request, however malformed, by copying the required headers."""
         if data.startswith((b"ACK", b"SIP/2.0")):
             return
         head = data.partition(b"\r\n\r\n")[0]
@@ -108,7 +109,7 @@ class Sender:
             self.callee.send(answer)
 
     def fence(self, patience: float = 8.0) -> None:
-        """Good OPTIONS on several Call-IDs: answered, the batch before them has been read."""
+        """Send valid OPTIONS on several Call-IDs and wait, to confirm the batch has been read."""
         names = []
         for _ in range(4):
             self.number += 1
@@ -129,7 +130,7 @@ class Sender:
         self.slowest = max(self.slowest, time.monotonic() - began)
 
     def run(self, count: int) -> None:
-        """`count` mutants, fenced every fifty; ends early when nothing answers any more."""
+        """Send `count` mutated messages in fenced batches; stop if the server stops responding."""
         goal, said = self.sent + count, time.monotonic()
         while self.sent < goal and not self.unanswered:
             self.send_batch()
@@ -142,12 +143,12 @@ class Sender:
 
 
 def anonymous(server: Sipherd) -> int:
-    """Anonymous memory of all processes of the server."""
+    """Return the anonymous memory of all the server's processes."""
     return sum(processes.private_bytes(pid) for pid in processes.tree(server.pid))
 
 
 def run(args: argparse.Namespace, folder: Path, private: bool) -> tuple[dict[str, Any], bool]:
-    """The report, and whether all of it is as it must be."""
+    """Run the test and return the report and whether it passed."""
     began = time.monotonic()
     with Sipherd(folder) as server:
         pids = processes.tree(server.pid)

@@ -1,14 +1,16 @@
-"""A database that dies, hangs, refuses, is full, and fails over, under REGISTERs and calls.
+"""Database outages under load: crash, hang, denied access, full disk and failover.
 
     python -m loadtests.reliability.outage [--dead 120] [--hung 30] [--other 15] [--users 500]
         [--idle 2] [--json FILE]
 
-In write-back with digest authentication and calls written in real time: during each trouble known
-users register and call on as before it (p99 within the bar), an unknown user gets 503 and no
-verdict, and nobody is refused. After each the backlog drains, and at the end the tables of the
-database say what the server says. The disk that fills is a small one in memory, which only root can
-mount. With --idle a proxy in front of the database closes connections that are unused for so many
-seconds. With --dead and --hung of 2 it is over in half a minute.
+The server uses write-back storage, digest authentication and real-time dialog writes. During each
+outage, known users must register and call as before (p99 within the limit) and never be rejected,
+and an unknown user must get 503. After each outage the backlog must drain, and at the end the
+database must match the server.
+
+The full disk is a small tmpfs, which requires root. With --idle, a proxy in front of the database
+closes connections that are idle for that many seconds. With --dead 2 --hung 2 the run takes half a
+minute.
 """
 
 from __future__ import annotations
@@ -37,8 +39,8 @@ from loadtests.results.command import options
 
 REGISTERS_PER_S, CALLS_PER_S = 200, 30
 LEAST_S = 1.0
-WORSE_BAR = 3.0  # p99 during a trouble, against before it
-NOISE_MS = 20.0  # of a machine that does other things too
+WORSE_BAR = 3.0  # allowed ratio of the p99 during an outage to the p99 before it
+NOISE_MS = 20.0  # allowance for other load on the machine
 DRAIN_S = 60.0
 POLICY = """
 from proxy.api.request import Request
@@ -72,7 +74,7 @@ enabled = true
 algorithms = ["SHA-256"]
 """
 DISK_MIB = 220
-# For the pages that the tables have already: rows that nobody takes for a phone or a call.
+# Rows that fill the tables' existing pages and are not valid bindings or dialogs.
 JUNK = (
     "INSERT INTO location (contact, expires) VALUES ('x', 1);",
     "INSERT INTO dialog (dlg_id, callid, from_uri, from_tag, to_uri, to_tag, caller_cseq, "
@@ -82,7 +84,7 @@ JUNK = (
 
 
 class Run:
-    """One server with its databases, and what was seen of it."""
+    """A server with its databases, and the results of the outages."""
 
     def __init__(
         self, folder: Path, database: MariaDb, urls: list[str], users: int, name: str = "sipherd"
@@ -95,7 +97,7 @@ class Run:
         self.strangers = 0
 
     def load(self, name: str, seconds: float) -> dict[str, Any]:
-        """Known users register, then call, for so long; the latencies."""
+        """Register and then call as known users for `seconds`, and return the latencies."""
         each = max(LEAST_S, seconds / 2)
         said: dict[str, Any] = {"seconds": seconds}
         for mode, rate, more in (
@@ -118,7 +120,7 @@ class Run:
         end: Callable[[], object],
         stranger: bool = True,
     ) -> None:
-        """Load before, load during, then the end of it and the backlog."""
+        """Measure load before and during an outage, end the outage, and wait for the backlog."""
         before = self.load(f"before {name}", min(seconds, 10.0))
         begin()
         ends = time.monotonic() + seconds
@@ -138,21 +140,21 @@ class Run:
                 self.failures.append(f"{name}: {mode}: p99 {had} ms before, {has} ms during")
 
     def state(self) -> dict[str, Any]:
-        """The first database, as db_status shows it."""
+        """Return the first database's row from db_status."""
         row: dict[str, Any] = self.server.ctl("db_status")["databases"][0]
         return row
 
     def drains(self) -> bool:
-        """Whether the backlog is written in time."""
+        """Wait for the backlog to be written; return False on timeout."""
         return wait_until(self.has_drained, DRAIN_S, 0.2)
 
     def has_drained(self) -> bool:
-        """Whether the first database is in use and has everything."""
+        """Return True if the first database is in use and up to date."""
         row = self.state()
         return bool(row["in_use"] and row["current"])
 
     def stranger(self, name: str) -> None:
-        """Somebody whom nobody has asked for yet: 503 while that cannot be found out."""
+        """Check that an uncached user gets 503 while the database is down."""
         self.strangers += 1
         user = f"stranger{self.strangers}"
         with Guesser((self.server.host, self.server.port), user) as guesser:
@@ -161,7 +163,7 @@ class Run:
             self.failures.append(f"{name}: an unknown user got {status}")
 
     def compare(self) -> None:
-        """What the server says and what its database says must be the same at the end."""
+        """Check that the server's bindings and dialogs match the database."""
         self.server.ctl("ul_flush")
         rows = self.database.sql(
             "SELECT CONCAT(username, '@', domain), contact, cseq FROM location", self.name
@@ -183,7 +185,7 @@ class Run:
 
 @contextmanager
 def server_on(run: Run) -> Iterator[None]:
-    """The server of a run, from its start to its stop; nothing may have ended unasked."""
+    """Run the server, then check the database and that no worker has been restarted."""
     with run.server:
         wait_until(run.has_drained)
         pids = run.server.workers_alive()
@@ -194,23 +196,23 @@ def server_on(run: Run) -> Iterator[None]:
 
 
 def fill(database: MariaDb) -> None:
-    """Take the last block of its disk, then what room its tables have left."""
+    """Fill the database's disk and then the free space in its tables."""
     fill_up(database.folder)
     for row in JUNK:
-        with suppress(subprocess.CalledProcessError):  # the client says that it is full
+        with suppress(subprocess.CalledProcessError):  # the client fails once the table is full
             while True:
                 database.sql(row * 50, "sipherd")
 
 
 def empty(database: MariaDb) -> None:
-    """Make room again."""
+    """Free the disk space and delete the filler rows."""
     make_room(database.folder)
     database.sql("DELETE FROM dialog WHERE state = 9", "sipherd")
     database.sql("DELETE FROM location WHERE contact = 'x'", "sipherd")
 
 
 def troubles(run: Run, args: argparse.Namespace) -> None:
-    """One after the other."""
+    """Run each kind of outage in turn."""
     database = run.database
 
     def refuse() -> None:
@@ -226,7 +228,7 @@ def troubles(run: Run, args: argparse.Namespace) -> None:
 
 
 def measure(args: argparse.Namespace) -> tuple[dict[str, Any], list[str]]:
-    """Everything; what was seen, and what went wrong."""
+    """Run all outages and the failover; return the results and the failures."""
     from workers.storage.setup import create
 
     with (
@@ -245,7 +247,7 @@ def measure(args: argparse.Namespace) -> tuple[dict[str, Any], list[str]]:
 
 
 def failover(run: Run, users: Subscribers, seconds: float) -> None:
-    """The first database dies, the second takes over, the first comes back."""
+    """Kill the first database, check that the second takes over, and restart the first."""
     database = users.database
 
     def end() -> None:
@@ -258,7 +260,7 @@ def failover(run: Run, users: Subscribers, seconds: float) -> None:
 
 
 def main() -> int:
-    """Run, print, judge."""
+    """Run the test, print the report and return the exit status."""
     parser = options(__doc__, dead=120.0, hung=30.0, other=15.0, users=500, idle=0.0)
     parser.add_argument("--json", type=Path)
     args = parser.parse_args()

@@ -1,13 +1,13 @@
-"""SIGHUP a thousand times under load, a third of them with broken files.
+"""Reload a thousand times under load, a third of the time with broken files.
 
     python -m loadtests.reliability.reloads [--times 1000] [--rate N] [--picture FILE]
 
-Each time the configuration or the policy is another one; every third is broken, each time in
-another way, and must be refused. Telephones register and call meanwhile, and generator.c offers
-half of what two workers can do. Afterwards no message was lost, so nobody has repeated anything;
-no call was affected; after each reload every process had the same edition; memory and descriptors
-stay as they are.
-Exit status 1: one of these is not so.
+Each SIGHUP loads a changed configuration or policy. Every third is broken, in varying ways, and
+must be rejected. Meanwhile phones register and call, and generator.c offers half the capacity of
+two workers. No message may be lost or retransmitted and no call affected. After each reload all
+processes must have the same configuration revision, and memory and descriptors must not grow.
+
+Exit status: 1 if a check fails.
 """
 
 from __future__ import annotations
@@ -32,12 +32,12 @@ from loadtests.results.samples import Sample, draw_samples, editions, figures_of
 
 CAPACITY = 20_000
 ROUTING = '[routing]\nscript = "policy.py"\n'
-BROKEN_SETTINGS = (  # what is replaced by what
+BROKEN_SETTINGS = (  # (old text, new text)
     ("[node]", "this is no TOML\n[node]"),
     ("[workers]", "[registrar]\nnonsense = 1\n[workers]"),
     ("[workers]", "[registrar]\nmin_expires = 7000\nmax_expires = 60\n[workers]"),
     ("policy.py", "nowhere.py"),
-    (f"capacity = {CAPACITY}", "capacity = 77"),  # would take a restart
+    (f"capacity = {CAPACITY}", "capacity = 77"),  # requires a restart
 )
 BROKEN_POLICIES = (
     "def on_request(",
@@ -46,17 +46,17 @@ BROKEN_POLICIES = (
     "import os\nos.kill(os.getpid(), 9)\n",
     "async def on_request(request):\n    pass\n\ndef self_test():\n    raise ValueError('no')\n",
 )
-EVERY = 3  # one in so many is broken
+EVERY = 3  # every nth reload is broken
 OUTCOMES = ("sipherd:reloads", "sipherd:reloads_refused")
 PATIENCE_S = 20.0
 LOOK_S = 0.01
 GREW_BYTES = 1 << 20
-OPEN_FILES = 5  # of commands that are being answered
+OPEN_FILES = 5  # allowance for control commands in progress
 SAMPLES = 100
 
 
 class Reloads:
-    """The load, the reloads and what was seen of them."""
+    """The traffic, the reloads and the measurements of one run."""
 
     def __init__(self, server: Sipherd, args: argparse.Namespace, rate: float) -> None:
         self.server, self.args = server, args
@@ -77,14 +77,14 @@ class Reloads:
         self.samples: list[Sample] = []
 
     def write(self, number: int, settings: str = "", policy: str = "") -> None:
-        """The files of this reload: the usual ones with small changes, or broken ones."""
+        """Write slightly changed settings and policy for a reload, or the given broken ones."""
         usual = f"{self.settings}[registrar]\nmax_expires = {7_200 - number % 97}\n"
         self.server.config_path.write_text(settings or usual)
         text = policy or f"{self.policy}\n\nNUMBER = {number}\n"
         (self.server.directory / "policy.py").write_text(text)
 
     async def reload(self, number: int) -> None:
-        """One SIGHUP; wait until it has been taken or refused, and is so everywhere."""
+        """Send SIGHUP and wait until the reload is rejected or applied in every process."""
         broken = number % EVERY == EVERY - 1
         self.write(number, *(next(self.breaks) if broken else ()))
         before = self.outcomes()
@@ -107,12 +107,12 @@ class Reloads:
             await asyncio.sleep(LOOK_S)
 
     def outcomes(self) -> tuple[int, int]:
-        """How many reloads were taken, and how many refused."""
+        """Return the numbers of applied and rejected reloads."""
         found = figures_of(self.server, *OUTCOMES)
         return found[OUTCOMES[0]], found[OUTCOMES[1]]
 
     async def run(self) -> None:
-        """All of it, and the load to its end."""
+        """Run all reloads under load and let the traffic finish."""
         await self.traffic.prepare()
         self.traffic.start()
         await asyncio.sleep(1.0)
@@ -125,23 +125,23 @@ class Reloads:
                 said = f"{number + 1} reloads, {len(self.wrong)} went wrong"
                 print(said, file=sys.stderr, flush=True)
             await asyncio.sleep(self.args.pause)
-        self.write(self.args.times)  # `sipherd ctl` reads it as well
+        self.write(self.args.times)  # leave valid files, because `sipherd ctl` reads them too
         await self.traffic.finish()
 
 
 def half_of_capacity(server: Sipherd) -> float:
-    """Half of the refreshes per second that a closed loop gets."""
+    """Return half of the refresh rate that a closed-loop run achieves."""
     found = generate(server, "refresh", "-u", 5_000, "-d", 2)
     return float(found["per_second"]) / 2
 
 
 def repetitions(report: dict[str, Any]) -> int:
-    """How often somebody has had to repeat something."""
+    """Return the total number of retransmissions in a report."""
     return int(report["repetitions"] + report["background_resent"])
 
 
 def run(args: argparse.Namespace, folder: Path) -> tuple[dict[str, Any], bool]:
-    """The report, and whether all of it is as it must be."""
+    """Run the test and return the report and whether it passed."""
     (folder / "policy.py").write_text((ROOT / "conf" / "routing.py").read_text())
     server = Sipherd(folder, capacity=CAPACITY, settings=ROUTING)
     began = time.monotonic()

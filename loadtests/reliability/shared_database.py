@@ -1,13 +1,13 @@
-"""Two servers on one database, while cables, databases and processes fail in any order.
+"""Two servers share a database while links, databases and processes fail at random.
 
     python -m loadtests.reliability.shared_database [--store redis] [--rounds 50] [--seed 1]
         [--mode write-back]
 
-Phones come and go at either server, and ask the other one when they get no 200. Meanwhile the way
-from a server to the database is cut and mended, and the database, a server or its storage process
-is killed and started again. After each round all is mended, and the rows must say what the phones
-were told: nothing that was acknowledged is missing, nothing that was removed is back. Then both
-servers are told to look (`ul_sync`), and must know the same.
+Phones register and unregister at either server and try the other one if they get no 200. Meanwhile
+a server's link to the database is cut and restored, and the database, a server or its storage
+process is killed and restarted. After each round everything is restored, and the rows must match
+the 200 responses: no confirmed binding is missing and no removed one is back. After `ul_sync`, both
+servers must have the same bindings.
 """
 
 from __future__ import annotations
@@ -36,11 +36,11 @@ from loadtests.phones.wire import Packet, register
 from loadtests.results.command import options
 from proxy.errors import SipherdError
 
-# -- Two Redis servers, of which one takes writes; when it dies, the other is promoted ------------
+# -- A Redis primary and a replica that is promoted when the primary is killed --------------------
 
 
 class RedisPair:
-    """As one server. What the replica has not received when it is promoted is lost."""
+    """A Redis primary and replica that act as one server. Promotion loses unreplicated writes."""
 
     def __init__(self, folder: Path) -> None:
         self.members = [RedisServer(folder / f"redis{number}") for number in (1, 2)]
@@ -48,11 +48,11 @@ class RedisPair:
 
     @property
     def is_up(self) -> bool:
-        """Whether both live."""
+        """Whether both servers are running."""
         return all(each.is_up for each in self.members)
 
     def start(self) -> None:
-        """Start who is down; it follows the other one."""
+        """Start any server that is down, with the replica following the primary."""
         if not self.primary.is_up:
             self.primary.start()
         if not self.replica.is_up:
@@ -60,22 +60,22 @@ class RedisPair:
             self.replica.start()
 
     def signal(self, number: signal.Signals) -> None:
-        """Kill the one that takes writes, and promote the other."""
+        """Send a signal to the primary and promote the replica."""
         self.primary.signal(number)
         self.primary, self.replica = self.replica, self.primary
         self.primary.options = ()
         self.primary.do("REPLICAOF", "NO", "ONE")
 
     def revive(self) -> None:
-        """Let both run."""
+        """Restart any server that is down."""
         self.start()
 
     def registered(self, name: str) -> dict[str, int]:
-        """Who has a contact there, and the highest CSeq of one."""
+        """Return the highest CSeq of each user that has a binding on the primary."""
         return self.primary.registered(name)
 
     def stop(self) -> None:
-        """End both."""
+        """Stop both servers."""
         for each in self.members:
             each.stop()
 
@@ -91,14 +91,14 @@ mode = "single-instance-sql-{mode}"
 interval_seconds = 0.3
 wait_seconds = 1.0
 """
-WAVES: Final = 4  # of a round
-ANSWER_S: Final = 15.0  # a server that lives does answer
-MENDED_S: Final = 240.0  # on a machine that does much else
-SETTLED_S: Final = 10.0  # until each server has heard what the other one has removed
+WAVES: Final = 4  # per round
+ANSWER_S: Final = 15.0  # response timeout; a running server always responds
+MENDED_S: Final = 240.0  # generous, because the machine may be busy
+SETTLED_S: Final = 10.0  # time for each server to learn of the other's removals
 
 
 class Site:
-    """A database, two servers, and a cable from each to each machine of the database."""
+    """A database and two servers, with a proxy between each server and each database host."""
 
     def __init__(self, folder: Path, database: Database, mode: str) -> None:
         self.database, self.name = database, mode.replace("-", "_")
@@ -120,12 +120,12 @@ class Site:
             self.nodes.append(node.start())
 
     def life(self, at: int) -> int:
-        """Which process a server is; 0 when it is none."""
+        """Return the PID of a server, or 0 if it is not running."""
         process = self.nodes[at].process
         return process.pid if process is not None and process.poll() is None else 0
 
     def fail(self, chance: random.Random) -> None:
-        """Something breaks, or works again."""
+        """Apply one random failure or recovery."""
         at = chance.randrange(2)
         node = self.nodes[at]
         event = chance.choice(("cut", "mend", "storage", "server", "database"))
@@ -135,7 +135,7 @@ class Site:
         elif event == "server":
             node.kill() if self.life(at) else node.start()
         elif event == "storage" and self.life(at) and (pid := storage_of(node)):
-            with suppress(ProcessLookupError):  # it was killed a moment ago, and is still listed
+            with suppress(ProcessLookupError):  # just killed, but still listed
                 os.kill(pid, signal.SIGKILL)
         elif event == "database" and self.database.is_up:
             self.database.signal(signal.SIGKILL)
@@ -143,12 +143,12 @@ class Site:
             self.database.start()
 
     def cut(self, at: int, is_cut: bool) -> None:
-        """Cut the ways of a server, or mend them."""
+        """Cut or restore a server's links to the database."""
         for cable in self.cables[at]:
             cable.is_cut = is_cut
 
     def mend(self) -> None:
-        """All works, and both servers have written what they had to."""
+        """Restore everything and wait until both servers have flushed their writes."""
         self.database.revive()
         for at in range(2):
             self.cut(at, False)
@@ -158,11 +158,11 @@ class Site:
             wait_for(lambda node=node: has_written(node), MENDED_S)
 
     def rows(self) -> dict[str, int]:
-        """Who has a row, and the CSeq in it."""
+        """Return the CSeq of each user in the database."""
         return self.database.registered(self.name)
 
     def stop(self) -> None:
-        """End the servers."""
+        """Stop the servers and the proxies."""
         for node in self.nodes:
             node.cleanup()
         for at in range(2):
@@ -171,34 +171,34 @@ class Site:
 
 
 def storage_of(node: Node) -> int:
-    """The storage process of a server; 0 when there is none just now."""
+    """Return the PID of a server's storage process, or 0 if there is none at the moment."""
     with suppress(AssertionError, SipherdError):
         return node.storage_pid()
     return 0
 
 
 def has_written(node: Node) -> bool:
-    """Whether a server uses its database and has nothing left to write: asked to, not told."""
+    """Run `ul_flush` and return True if the server has written everything to its database."""
     with suppress(AssertionError, SipherdError):
         return bool(node.ctl("ul_flush") == "OK")
     return False
 
 
 def has_synced(node: Node) -> bool:
-    """Whether it has compared the rows with its memory; it gives up when that takes long."""
+    """Run `ul_sync` and return True if it succeeds; it can time out."""
     with suppress(AssertionError, SipherdError):
         return bool(node.ctl("ul_sync") == "OK")
     return False
 
 
 def known_to(node: Node) -> set[str]:
-    """Who is registered in a server's memory."""
+    """Return the users registered in a server's memory."""
     domains = node.ctl("ul_dump")["Domains"]
     return {each["AOR"].partition("@")[0] for domain in domains for each in domain["AORs"]}
 
 
 class Phones:
-    """Telephones with two servers each, and what they were told."""
+    """Phones that use both servers and record the responses that they got."""
 
     def __init__(self, site: Site, users: int, chance: random.Random) -> None:
         self.site, self.chance = site, chance
@@ -206,12 +206,12 @@ class Phones:
         self.users = [f"u{number}" for number in range(users)]
         self.cseq = 0
         self.answers: Counter[int] = Counter()
-        # Whether a user may be registered, and may be not; the CSeq that was acknowledged last.
+        # Per user: the possible registration states, and the last CSeq that got a 200.
         self.may_be = {user: {False} for user in self.users}
         self.acknowledged = dict.fromkeys(self.users, 0)
 
     def wave(self) -> None:
-        """Half of them come or go at once; who gets no 200 asks the other server."""
+        """Register or unregister half of the users at once; retry failures at the other server."""
         chance = self.chance
         comes = {user: chance.random() < 0.6 for user in self.users if chance.random() < 0.5}
         asked = {user: chance.randrange(2) for user in comes}
@@ -219,7 +219,7 @@ class Phones:
         self.ask({user: 1 - asked[user] for user in refused}, comes, 0)
 
     def ask(self, asked: dict[str, int], comes: dict[str, bool], failures: int) -> set[str]:
-        """Send all, let so many things fail meanwhile, read the answers; who got no 200."""
+        """Send the REGISTERs, inject `failures` faults, and return the users without a 200."""
         self.cseq += 1
         lives = [self.site.life(at) for at in range(2)]
         for user, at in asked.items():
@@ -247,18 +247,18 @@ class Phones:
         return refused | waiting
 
     def answer(self) -> tuple[int, str] | None:
-        """Status and user of the next answer to the last question; None when there is none yet."""
+        """Return the status and user of the next response to the current wave, or None."""
         sockets = {phone.sock: phone for phone in self.sockets}
         while ready := select.select(list(sockets), [], [], 0.05)[0]:
             found = Packet(sockets[ready[0]].receive_raw() or b"")
-            # Who comes from another port than it says is pinged.
+            # Skip NAT keepalives, which are sent when source port and Contact differ.
             if found.status >= 200 and found.get("cseq").startswith(f"{self.cseq} "):
                 self.answers[found.status] += 1
                 return found.status, found.get("call-id").removeprefix("call-")
         return None
 
     def broken(self) -> list[str]:
-        """Promises that the rows do not keep."""
+        """Return a message for each user whose row contradicts a 200 response."""
         rows, wrong = self.site.rows(), []
         for user in self.users:
             if (user in rows) not in self.may_be[user]:
@@ -274,7 +274,7 @@ class Phones:
 
 
 def one_round(phones: Phones) -> list[str]:
-    """Waves with failures, then all is mended; what is wrong after that."""
+    """Run waves with faults, restore everything, and return the inconsistencies."""
     site = phones.site
     for _ in range(WAVES):
         phones.wave()
@@ -292,7 +292,7 @@ def one_round(phones: Phones) -> list[str]:
 def run(
     folder: Path, database: Database, mode: str, rounds: int, users: int, seed: int
 ) -> list[str]:
-    """Round after round, until something is wrong."""
+    """Run rounds until one fails, and return its inconsistencies."""
     chance = random.Random(seed)
     site = Site(folder, database, mode)
     phones = Phones(site, users, chance)
@@ -309,7 +309,7 @@ def run(
 
 
 def main() -> int:
-    """Run, print, judge."""
+    """Run the test, print the failures and return the exit status."""
     parser = options(__doc__, rounds=50, users=200, seed=1)
     parser.add_argument("--mode", choices=MODES, action="append")
     parser.add_argument("--store", choices=STORES, default="mariadb")

@@ -1,15 +1,17 @@
-"""Two sites with a pair of nodes each, and telephones whose NAT admits one of them.
+"""Two sites with a node pair each, and phones whose NAT admits only their own site.
 
     python -m loadtests.reliability.sites [--phones 12] [--interval 10]
 
-Each pair has an address that keepalived moves. Everybody calls everybody, within a site and
-between them: each call has to ring once, to be asked once for the password, to count at both
-sites and to leave one record; one more than the customer's limit is refused at both. Then a
-server of the first site loses its power, and after that the other one: the telephones
-there register elsewhere at their next turn, which is every --interval seconds. Those of the second
-site ask, call and ring all the time, and say what they noticed. In namespaces of this machine (root
-only); needs what `takeover` does.
-Exit status 1: something does not add up; 77: this process may not make namespaces.
+Each pair has a virtual IP managed by keepalived. The phones call each other within and across
+sites. Each call must ring once, be challenged once, count at both sites and leave one CDR. A call
+over the customer's limit must be rejected at both sites.
+
+Then the first site's servers lose power one after the other, and its phones register elsewhere at
+their next refresh, every --interval seconds. The second site's phones keep pinging and calling, and
+report any disruption. Runs in network namespaces (requires root) and needs the same packages as
+`takeover`.
+
+Exit status: 1 if a check fails, 77 if namespaces are not permitted.
 """
 
 from __future__ import annotations
@@ -40,25 +42,25 @@ from loadtests.reliability.takeover import AT_HOME, HOME, behind_a_nat, binary
 from loadtests.results.command import measure, options
 from workers.storage.setup import create
 
-# -- Telephones with a password that know the addresses of two sites ------------------------------
+# -- Authenticating phones that know the addresses of two sites -----------------------------------
 #
-# They register at one, and at the other once that is silent. Their NAT lets in only whom they have
-# written to, so a call has to come from where they registered.
+# They register at one site and switch to the other if it does not respond. Their NAT admits only
+# addresses that they have sent to, so a call must come from the site where they registered.
 
 
 PASSWORD = "not-a-secret"
-PATIENCE_S = 2.0  # with a silent site
+PATIENCE_S = 2.0  # timeout before switching sites
 
 
 class Customer(Callee):
-    """One telephone; it picks up at once."""
+    """A customer's phone, which answers every call at once."""
 
     def __init__(self, user: str, line: Line, sites: list[tuple[str, int]]) -> None:
         super().__init__(line, Tally(), random.Random())
         self.user, self.sites = user, cycle(sites)
         self.home = Registrant(user, line, self.tally, login=Credentials(user, PASSWORD))
-        self.login = Credentials(user, PASSWORD)  # of calls
-        self.challenged = 0  # how often a call of ours was asked for the password
+        self.login = Credentials(user, PASSWORD)  # for INVITEs
+        self.challenged = 0  # outgoing calls that were challenged
         self.registered_at = 0.0
         line.server = next(self.sites)
 
@@ -66,7 +68,7 @@ class Customer(Callee):
         await self.insist(call)
 
     async def register(self) -> bool:
-        """Once, with the password; whether this site has answered 200."""
+        """Register once with digest authentication; return True on 200."""
         answer = await self.home.ask(600, PATIENCE_S)
         if answer is None or answer.status != 200:
             return False
@@ -74,7 +76,7 @@ class Customer(Callee):
         return True
 
     async def stay_registered(self, interval: float) -> None:
-        """Again and again, at the other site when this one is silent."""
+        """Keep refreshing the registration, switching sites when one fails."""
         while True:
             if await self.register():
                 await asyncio.sleep(interval)
@@ -83,7 +85,7 @@ class Customer(Callee):
                 self.home.restart()
 
     async def call(self, user: str) -> tuple[int, Call]:
-        """Call somebody; the status of the answer, 0 for none, and the call."""
+        """Call a user and return the final status (0 on timeout) and the call."""
         call = Call(self.line, user, "call", self.tally, self.chance, self.login)
         status = await call.connect()
         self.challenged += call.dialog.cseq > 1
@@ -93,9 +95,9 @@ class Customer(Callee):
 # -- the run --------------------------------------------------------------------------------------
 
 
-ADDRESSES: Final = ("10.77.0.10", "10.77.0.20")  # of the sites
+ADDRESSES: Final = ("10.77.0.10", "10.77.0.20")  # virtual IPs of the sites
 SITES: Final = ((1, 2), (3, 4))
-QUIET_S: Final = 5.0  # what a telephone notices on this machine when nothing happens
+QUIET_S: Final = 5.0  # duration of the baseline measurement without faults
 POLICY: Final = """
 from proxy.routing.request import Request
 
@@ -160,7 +162,7 @@ seed = true
 
 
 class Sites:
-    """Four machines."""
+    """The four simulated hosts of the two sites."""
 
     def __init__(self, network: Network, folder: Path, limit: int, users: list[str]) -> None:
         everybody = folder / "users.db"
@@ -182,7 +184,7 @@ class Sites:
                 copy(everybody, machine.disk)
 
     def start(self) -> None:
-        """Switch all on, and wait until both sites serve."""
+        """Boot all hosts and wait until both sites are serving."""
         for machine in self.machines.values():
             machine.start()
         if not wait_until(self.are_well, 240.0, 0.5):
@@ -195,7 +197,7 @@ class Sites:
         )
 
     def holder(self, site: int) -> int:
-        """The node that has the address of a site; 0 for none."""
+        """Return the node that holds a site's virtual IP, or 0 if none does."""
         for number in SITES[site]:
             found = self.machines[number].run("ip", "-4", "-o", "addr", "show", "dev", "eth0")
             if f" {ADDRESSES[site]}/" in found:
@@ -203,17 +205,17 @@ class Sites:
         return 0
 
     def said(self, number: int, command: str, *words: str) -> str:
-        """What `sipherd` prints on a node."""
+        """Run a `sipherd` command on a node and return its output."""
         words = (str(binary()), command, "-c", "/run/sipherd/sipherd.toml", *words)
         return self.machines[number].run(*words).strip()
 
     def knows(self, number: int, phones: int) -> bool:
-        """Whether a node knows so many telephones."""
+        """Return True if a node has exactly this many registered users."""
         found = json.loads(self.said(number, "ctl", "get_statistics", "registered_users"))
         return int(found["usrloc:registered_users"]) == phones
 
     def sizes(self) -> list[int]:
-        """How many calls the customer has, as each node counts."""
+        """Return each node's count of the customer's calls."""
         asked = ("profile_get_size", "profile=customer", "value=acme")
         return [
             int(json.loads(self.said(number, "ctl", *asked))["Profile"]["count"])
@@ -221,7 +223,7 @@ class Sites:
         ]
 
     def records(self) -> Counter[str]:
-        """How many records there are of each call, by its Call-ID."""
+        """Return the number of CDRs for each Call-ID."""
         found: Counter[str] = Counter()
         for machine in self.machines.values():
             path = machine.disk / "cdr.jsonl"
@@ -235,7 +237,7 @@ class Sites:
 
 
 def settings(site: int, number: int) -> str:
-    """The configuration of a node."""
+    """Return the configuration of a node."""
 
     def links(numbers: Iterator[int]) -> str:
         return ", ".join(f'{each} = "tcp://{static_address(each)}:5555"' for each in numbers)
@@ -254,20 +256,20 @@ def settings(site: int, number: int) -> str:
 
 
 class Watch:
-    """What the telephones of the second site notice: they ask and call all the time."""
+    """Monitors the second site with continuous OPTIONS pings and calls."""
 
     def __init__(self, phones: list[Customer]) -> None:
         self.phones = phones
         self.begin()
 
     def begin(self) -> None:
-        """What was before does not count."""
+        """Reset the measurements."""
         self.silence = self.slowest = 0.0
         self.calls = self.lost = 0
         self.answered_at = time.monotonic()
 
     def seen(self) -> dict[str, Any]:
-        """What they noticed."""
+        """Return the measurements since the last reset."""
         return {
             "silence_s": round(self.silence, 2),
             "calls": self.calls,
@@ -276,7 +278,7 @@ class Watch:
         }
 
     async def ask(self, line: Line) -> None:
-        """Twenty times a second whether anybody answers."""
+        """Send 20 OPTIONS pings per second and record the longest gap between responses."""
         line.stranger = self.answered
         self.answered_at = time.monotonic()
         for number in range(1_000_000):
@@ -288,7 +290,7 @@ class Watch:
         self.answered_at = time.monotonic()
 
     async def call(self) -> None:
-        """One call after the other."""
+        """Make calls one after the other and count the failures."""
         for number in range(1_000_000):
             caller, callee = (self.phones[(number + n) % len(self.phones)] for n in range(2))
             began = time.monotonic()
@@ -300,7 +302,7 @@ class Watch:
 
 
 async def everybody_calls(sites: Sites, phones: list[Customer]) -> dict[str, Any]:
-    """Calls within and between the sites, as many at a time as the customer may have."""
+    """Make calls within and across sites up to the customer's limit, and check the counts."""
     wanted = len(phones)
     pairs = [(phones[n], phones[(n + 1 + n % 3) % wanted]) for n in range(wanted)]
     begun = await asyncio.gather(*(caller.call(callee.user) for caller, callee in pairs))
@@ -314,7 +316,7 @@ async def everybody_calls(sites: Sites, phones: list[Customer]) -> dict[str, Any
     ids = [call.call_id for _, call in begun]
     recorded = lambda: [sites.records()[one] for one in ids].count(1)  # noqa: E731
     await asyncio.to_thread(wait_until, lambda: recorded() == wanted, 20.0, 0.2)
-    await asyncio.sleep(2.0)  # for one too many
+    await asyncio.sleep(2.0)  # give duplicates time to appear
     rang = [
         one in callee.calls and not callee.tally.merged
         for (_, callee), one in zip(pairs, ids, strict=True)
@@ -332,7 +334,7 @@ async def everybody_calls(sites: Sites, phones: list[Customer]) -> dict[str, Any
 
 
 async def lose(sites: Sites, phones: list[Customer], args: argparse.Namespace) -> dict[str, Any]:
-    """The first site loses a server, then the other one; what both sites notice."""
+    """Power off the first site's servers in turn and return the effects on both sites."""
     lost, spared = phones[::2], phones[1::2]
     staying = [asyncio.ensure_future(one.stay_registered(args.interval)) for one in phones]
     caller, *others = spared
@@ -364,12 +366,12 @@ async def lose(sites: Sites, phones: list[Customer], args: argparse.Namespace) -
 
 
 def since(began: float) -> float:
-    """Seconds."""
+    """Return the seconds elapsed since `began`, rounded."""
     return round(time.monotonic() - began, 2)
 
 
 async def play(sites: Sites, users: list[str], args: argparse.Namespace) -> dict[str, Any]:
-    """All of it."""
+    """Register the phones, run the calls and the outages, and return the results."""
     both = [(address, 5060) for address in ADDRESSES]
     phones = []
     for number, user in enumerate(users):
@@ -389,7 +391,7 @@ async def play(sites: Sites, users: list[str], args: argparse.Namespace) -> dict
 
 
 def perform(args: argparse.Namespace, folder: Path) -> tuple[dict[str, Any], bool]:
-    """The report, and whether all of it is as it must be."""
+    """Run the test and return the report and whether it passed."""
     users = [f"u{number}" for number in range(args.phones)]
     folder.chmod(0o755)
     with Network(nodes=4) as network, behind_a_nat(network):

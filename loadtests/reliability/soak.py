@@ -1,13 +1,14 @@
-"""Hours of an ordinary mix, and whether anything only ever grows.
+"""Soak test: run mixed traffic for a long time and check for leaks.
 
     python -m loadtests.reliability.soak [--minutes 30] [--rate 1000] [--picture FILE]
 
-Telephones register, refresh, unregister, forget themselves until they expire, and call each other;
-generator.c adds refreshes and calls in turn, another one OPTIONS; some fifty messages a second are
-spoilt. Every few seconds memory, descriptors, registrations, calls and transactions are noted. What
-counts is the second half: a straight line through it must not climb, nothing may have been
-replaced, and no telephone may have seen a wrong answer, or none.
-Exit status 1: one of these is not so.
+Phones register, refresh, unregister, let bindings expire and call each other. One generator.c
+alternates refreshes and calls, another sends OPTIONS, and about 50 messages per second are mutated.
+Memory, descriptors, registrations, calls and transactions are sampled every few seconds. A line
+fitted to the second half must not rise, no process may be replaced, and no phone may get a wrong
+response or a timeout.
+
+Exit status: 1 if a check fails.
 """
 
 from __future__ import annotations
@@ -47,13 +48,13 @@ FIGURES = {
 }
 FORGETFUL_S = 10
 FORGETFUL_PER_SECOND = 5.0
-GREW_BYTES_PER_HOUR = 2 * MEGABYTE  # of one process, by the fitted line
-GREW_SHARE = 0.2  # of what is in use on average
+GREW_BYTES_PER_HOUR = 2 * MEGABYTE  # per process, from the fitted line
+GREW_SHARE = 0.2  # fraction of the average in use
 HOUR_S = 3_600.0
 
 
 class Soak:
-    """The mix, and what was seen of the server meanwhile."""
+    """The mixed traffic and the samples taken of the server."""
 
     def __init__(self, server: Sipherd, args: argparse.Namespace, private: bool) -> None:
         self.server, self.args = server, args
@@ -63,18 +64,18 @@ class Soak:
         self.traffic = Traffic(server, load, chance)
         self.sender = Sender(server, args.seed, private)
         self.samples: list[Sample] = []
-        self.busy: list[float] = []  # processor time of the server, at each sample
+        self.busy: list[float] = []  # the server's CPU time at each sample
         self.forgotten = 0
 
     async def run(self) -> None:
-        """All of it at once, for as long as was asked."""
+        """Run all traffic concurrently and take samples for the requested time."""
         self.sender.register_callee()
         await self.traffic.prepare()
         self.traffic.start()
         began = time.monotonic()
         self.traffic.spawn(self._forget_phones())
         self.traffic.spawn(self._spoil())
-        ports = ("-f", free_port(2))  # the telephones' generator runs at the same time
+        ports = ("-f", free_port(2))  # own ports, because the other generator runs concurrently
         self.traffic.spawn(
             self.traffic.keep_generating([("options", "-r", self.args.rate / 4, *ports)])
         )
@@ -94,7 +95,7 @@ class Soak:
         print(line, file=sys.stderr, flush=True)
 
     async def _forget_phones(self) -> None:
-        """Telephones that register once, for a short time, and are never heard of again."""
+        """Keep registering new phones with a short expiry that never refresh."""
         traffic = self.traffic
         while not traffic.stopping:
             await asyncio.sleep(1 / FORGETFUL_PER_SECOND)
@@ -104,7 +105,7 @@ class Soak:
             traffic.spawn(phone.register(FORGETFUL_S))
 
     async def _spoil(self) -> None:
-        """Fifty mutants a second, and good messages between them that must be answered."""
+        """Send 50 mutated messages per second, each batch followed by valid requests."""
         while not self.traffic.stopping:
             await asyncio.to_thread(self.sender.send_batch)
             await asyncio.to_thread(self.sender.fence)
@@ -112,7 +113,7 @@ class Soak:
 
 
 def judge(samples: list[Sample]) -> tuple[dict[str, Any], bool]:
-    """What has grown in the second half, and whether that is nothing."""
+    """Return the growth during the second half, and whether it is within the limits."""
     half = samples[len(samples) // 2 :]
     hours = max(1.0 / 60, (half[-1].at - half[0].at) / HOUR_S) if half else 1.0
     memory = growths(samples, lambda each: each.memory)
@@ -138,7 +139,7 @@ def judge(samples: list[Sample]) -> tuple[dict[str, Any], bool]:
 
 
 def run(args: argparse.Namespace, folder: Path) -> tuple[dict[str, Any], bool]:
-    """The report, and whether all of it is as it must be."""
+    """Run the test and return the report and whether it passed."""
     private = enter_private_network()
     server = Sipherd(folder, capacity=20_000, settings=SETTINGS)
     with server:
@@ -179,7 +180,7 @@ def run(args: argparse.Namespace, folder: Path) -> tuple[dict[str, Any], bool]:
 
 
 def usage(soak: Soak) -> Panel:
-    """Processors used between each two samples."""
+    """Return a chart panel of the CPU usage between consecutive samples."""
     samples, busy = soak.samples, soak.busy
     spans = list(zip(samples, samples[1:], busy, busy[1:], strict=False))
     used = [max(0.0, (b - a) / (late.at - early.at)) for early, late, a, b in spans]
@@ -187,7 +188,7 @@ def usage(soak: Soak) -> Panel:
 
 
 def print_table(soak: dict[str, Any]) -> None:
-    """What a reader wants to see."""
+    """Print the growth per process and per metric as a table."""
     print(f"{soak['minutes']:g} minutes, {soak['date']}")
     print(f"{'process':24} {'grew in the second half, kB':>28} {'descriptors':>12}")
     for name, grew in sorted(soak["memory_growth_bytes"].items()):

@@ -1,15 +1,20 @@
-"""An address moves between two nodes, and telephones behind a NAT say what they notice.
+"""Virtual IP failover with Pacemaker or keepalived, as seen by phones behind NAT.
 
     python -m loadtests.reliability.takeover [LAYOUT …] [--only WORD] [--calls 60] [--token 1000]
 
-LAYOUT is `address`: sipherd runs on both nodes, which tell each other what they know, and only the
-address moves, by Pacemaker; `keepalived`: by that; `database`: by Pacemaker, with one MariaDB for
-both, on a third host; or `service`: with that database sipherd moves as well, and the nodes have no
-link. All without one. For each event a cluster is made from nothing, with the agent and the files
-that are shipped, in namespaces of this machine (root only). Needs Debian's pacemaker,
-crmsh, corosync, resource-agents, keepalived, nftables and mariadb-server.
-Prints a line of JSON for each event: the longest silence, and the calls and registrations lost.
-Exit status 1: something was lost; 77: this process may not make namespaces.
+LAYOUT is one of the following (default: all):
+
+- `address`: sipherd runs and replicates on both nodes; Pacemaker moves only the virtual IP.
+- `keepalived`: like `address`, with keepalived instead of Pacemaker.
+- `database`: like `address`, with one shared MariaDB on a third host.
+- `service`: with the shared database, Pacemaker also moves sipherd; there is no cluster link.
+
+For each event a new cluster is built in network namespaces (requires root), using the shipped
+resource agent and configuration files. Requires Debian's pacemaker, crmsh, corosync,
+resource-agents, keepalived, nftables and mariadb-server. Prints one JSON line per event with the
+longest outage and the lost calls and registrations.
+
+Exit status: 1 if anything was lost, 77 if namespaces are not permitted.
 """
 
 from __future__ import annotations
@@ -49,23 +54,22 @@ from loadtests.phones.failover_calls import Caller, Moment, Phone
 from loadtests.phones.wire import Inquiry, Line, Packet, request
 from loadtests.results.command import options
 
-# -- Telephones that notice when their server is away, and for how long ---------------------------
+# -- Phones that measure how long their server is unreachable -------------------------------------
 #
-# One asks every 20 ms whether anybody answers, others register, call and ring meanwhile. At the
-# end every call has to come to the end that its telephones want, and everybody who was told 200
-# has to be reached.
+# One sends an OPTIONS ping every 20 ms while others register, call and ring. In the end every call
+# must end as its phones intend, and every user that got a 200 must be reachable.
 
 
 KINDS: Final = ("caller", "callee", "reinvite", "unacked", "answered", "cancelled")
 LINES: Final = 4
 PROBE_S: Final = 0.02
 REGISTER_S: Final = 0.1
-STEADY_S: Final = 3.0  # without a gap: then the trouble is over
+STEADY_S: Final = 3.0  # time without a gap after which the outage is over
 PATIENCE_S: Final = 60.0
 
 
 class Crowd:
-    """All telephones of one address."""
+    """All phones that use one virtual IP."""
 
     def __init__(self, server: tuple[str, int], host: str, calls: int) -> None:
         self.server, self.host, self.count = server, host, calls
@@ -78,7 +82,7 @@ class Crowd:
         self.refused: dict[int, int] = {}
 
     async def begin(self) -> None:
-        """Bring all calls up, or let them ring."""
+        """Establish all calls, or leave them ringing, and start pinging and registering."""
         open_line = lambda: Line.open(self.server, self.host)  # noqa: E731
         chance = random.Random(7)
         callers = [await open_line() for _ in range(LINES)]
@@ -102,12 +106,12 @@ class Crowd:
         self.begin_to_measure()
 
     def begin_to_measure(self) -> None:
-        """What was before does not count."""
+        """Reset the outage measurements."""
         self.silence, self.answered_at, self.refused = 0.0, time.monotonic(), {}
         self.gap_ended_at = self.answered_at
 
     async def probe(self, line: Line) -> None:
-        """Ask again and again whether anybody is there."""
+        """Send OPTIONS pings continuously."""
         line.stranger = self.probed
         for number in range(1_000_000):
             line.probe(f"p{number}")
@@ -124,7 +128,7 @@ class Crowd:
             self.gap_ended_at = now
 
     async def grow(self, line: Line) -> None:
-        """Register somebody new, all the time."""
+        """Register new users continuously."""
         line.stranger = partial(answer_within, line, is_up=True)
         pending = set()
         for number in range(1_000_000):
@@ -137,7 +141,7 @@ class Crowd:
         await asyncio.gather(*pending)
 
     async def end(self) -> dict[str, Any]:
-        """Wait until the server is steady again, end all calls, reach everybody: what was seen."""
+        """Wait for recovery, end all calls, send a MESSAGE to each new user; return the results."""
         began = time.monotonic()
         while time.monotonic() < began + PATIENCE_S:
             now = time.monotonic()
@@ -166,7 +170,7 @@ class Crowd:
         }
 
     async def reach(self, line: Line, user: str) -> bool:
-        """Whether somebody who registered gets a message; a busy server may ask for patience."""
+        """Return True if a MESSAGE reaches a registered user, retrying after 503."""
         uri, who = f"sip:{user}@{DOMAIN}", f"<sip:probe@{DOMAIN}>;tag=m"
         for number in range(PATIENCE):
             text = request(line, "MESSAGE", uri, f"m{number}-{user}", 1, who, f"<{uri}>")
@@ -213,7 +217,7 @@ SHARED: Final = """db_mode = "realtime"
 urls = ["{database}"]
 mode = "single-instance-sql-write-through"
 """
-# Of two nodes, `consensus` may be shorter than `token`: corosync.conf(5).
+# With two nodes, `consensus` may be shorter than `token`; see corosync.conf(5).
 COROSYNC: Final = """
 totem {{
   version: 2
@@ -248,7 +252,7 @@ nodelist {{
   }}
 }}
 """
-# Both nodes are switched on together: none has to wait for twenty seconds whether there is another.
+# Both nodes boot together, so neither needs the default 20 s wait for its peer.
 SERVICES: Final = """
 cat >/var/lib/pacemaker/cib/cib.xml <<'END'
 <cib admin_epoch="0" epoch="1" num_updates="0" validate-with="pacemaker-3.0">
@@ -271,11 +275,12 @@ SHIPPED: Final = ROOT / "conf" / "failover"
 
 
 class Pair:
-    """Two nodes of one layout."""
+    """A two-node high availability cluster with one of the layouts."""
 
     def __init__(self, layout: str, network: Network, folder: Path, args: Any, database: str):
         self.layout, self.network, self.args = layout, network, args
-        self.moves, self.has_database = layout == "service", bool(database)  # sipherd, that is
+        # `moves`: Pacemaker moves sipherd itself
+        self.moves, self.has_database = layout == "service", bool(database)
         self.keepalived = layout == KEEPALIVED
         services = keepalived.services(binary()) if self.keepalived else SERVICES
         self.machines = {
@@ -307,7 +312,7 @@ class Pair:
             )
 
     def start(self) -> None:
-        """Switch both on, and let Pacemaker bring the service up."""
+        """Boot both hosts and wait until the service is up."""
         for machine in self.machines.values():
             machine.start()
         if self.keepalived:
@@ -315,7 +320,7 @@ class Pair:
             return
         self.wait(90, lambda: "Online: [ node1 node2 ]" in self.status(), "both nodes online")
         first = self.machines[1]
-        # The same path on both nodes leads to the folder of each.
+        # Mount each node's own directory at the same path.
         for machine in self.machines.values():
             machine.run("mkdir", "-p", "/run/sipherd", check=True)
             machine.run("mount", "--bind", str(machine.disk), "/run/sipherd", check=True)
@@ -339,7 +344,7 @@ class Pair:
             time.sleep(0.3)
 
     def holders(self) -> list[int]:
-        """The nodes that have the address."""
+        """Return the nodes that hold the virtual IP."""
         return [
             number
             for number, machine in self.machines.items()
@@ -349,7 +354,7 @@ class Pair:
         ]
 
     def health(self, number: int) -> str:
-        """What `sipherd health` says there."""
+        """Return the output of `sipherd health` on a node."""
         words = [str(binary()), "health", "-c", "/run/sipherd/sipherd.toml"]
         return self.machines[number].run(*words).strip()
 
@@ -359,7 +364,7 @@ class Pair:
         return len(holders) == 1 and all(self.health(number) == "serving" for number in where)
 
     def signal(self, number: int, name: str) -> None:
-        """A signal to all processes of sipherd on a node."""
+        """Send a signal to all sipherd processes on a node."""
         self.machines[number].run("pkill", f"-{name}", "-f", "^sipherd: ")
 
     def stop(self) -> None:
@@ -368,7 +373,7 @@ class Pair:
 
 
 def resources(moves: bool) -> str:
-    """What is shipped, for the address and the paths of this machine, which may be a busy one."""
+    """Return the shipped Pacemaker resources with the test's IP, paths and longer timeouts."""
     text = (SHIPPED / ("pacemaker-moving.crm" if moves else "pacemaker.crm")).read_text()
     server = (
         f"params binary={binary()} config=/run/sipherd/sipherd.toml user=root log=/run/sipherd/log"
@@ -385,7 +390,7 @@ def resources(moves: bool) -> str:
 
 
 def binary() -> Path:
-    """The command of the installation that runs this."""
+    """Return the path of the `sipherd` command in the current Python installation."""
     return Path(sys.executable).parent / "sipherd"
 
 
@@ -450,7 +455,7 @@ SPLIT_S: Final = 10.0
 
 
 async def watch(pair: Pair, event: str, calls: int) -> dict[str, Any]:
-    """One event under the eyes of a crowd."""
+    """Trigger one event while the phones are active, and return what they observed."""
     crowd = Crowd((VIRTUAL, 5060), AT_HOME, calls)
     await crowd.begin()
     (holder,) = await asyncio.to_thread(pair.holders)
@@ -472,7 +477,7 @@ async def watch(pair: Pair, event: str, calls: int) -> dict[str, Any]:
 
 @contextmanager
 def behind_a_nat(network: Network) -> Iterator[None]:
-    """A home whose router is where the telephones usually are."""
+    """Create a home network namespace behind a NAT router in the phones' namespace."""
     home = network.name(HOME)
     ip("netns", "add", home)
     try:
@@ -500,13 +505,13 @@ def behind_a_nat(network: Network) -> Iterator[None]:
 
 
 def run_in(network: Network, who: str, *words: str) -> None:
-    """A command in a namespace."""
+    """Run a command in a network namespace."""
     subprocess.run(network.within(who, words), check=True)
 
 
 @contextmanager
 def database(network: Network, folder: Path, layout: str) -> Iterator[str]:
-    """The URL of a MariaDB on the telephones' side, where the layout has one."""
+    """Run MariaDB in the phones' namespace if the layout needs it; yield its URL or ""."""
     if layout in WITHOUT_DATABASE:
         yield ""
         return
@@ -526,7 +531,7 @@ def database(network: Network, folder: Path, layout: str) -> Iterator[str]:
 
 
 def perform(layout: str, event: str, args: argparse.Namespace) -> dict[str, Any]:
-    """A cluster from nothing, one event, and what the telephones say."""
+    """Build a new cluster, trigger one event, and return what the phones observed."""
     with tempfile.TemporaryDirectory(prefix="takeover-") as name, Network() as network:
         folder = Path(name)
         folder.chmod(0o755)
@@ -553,7 +558,7 @@ def main() -> int:
     parser.add_argument("layouts", nargs="*", metavar="LAYOUT", help=", ".join(LAYOUTS))
     parser.add_argument("--keep", action="store_true", help="wait before all is removed")
     args = parser.parse_args()
-    for package in ("proxy", "workers"):  # as pip does; else each start would compile them
+    for package in ("proxy", "workers"):  # as pip does; otherwise each start would compile them
         compileall.compile_dir(ROOT / package, quiet=1)
     lost = 0
     for layout in args.layouts or LAYOUTS:

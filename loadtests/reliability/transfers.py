@@ -1,14 +1,15 @@
-"""Callers who are parked, fetched and transferred while workers are killed, and the books.
+"""Transfer, park and retrieve calls while workers are killed, then check the accounting.
 
     python -m loadtests.reliability.transfers [--calls 400] [--rate 20] [--kills 40]
         [--way plain|hide|between] [--music]
 
-Callers from outside reach colleagues, who transfer them: to a number that a carrier brings, at once
-or after a consultation, or to a parking place, where others fetch them. Some numbers are busy. With
-`--music` a media server plays to who waits, and every second caller makes it an offer. Who talks to
-whom in the end is tried in both directions. Then nothing may be left, neither calls nor channels of
-the carrier nor members of profiles, and each call has one record.
-Exit status 1: somebody was lost, or something does not add up.
+External callers reach local users, who transfer them to a carrier number (blind or attended) or
+park them for another user to retrieve. Some numbers are busy. With `--music` a media server plays
+music on hold, and every second caller sends it an SDP offer. The final connection is tested in both
+directions. Afterwards no dialog, carrier channel or profile member may be left, and each call must
+have one CDR.
+
+Exit status: 1 if a caller was lost or a check fails.
 """
 
 from __future__ import annotations
@@ -83,16 +84,16 @@ cdr_file = "cdr.jsonl"
 [gateways.carrier.members]
 carrier = {{ uri = "sip:{address}", calls = 5_000 }}
 """
-RECORDS: Final = {"blind": 2, "busy": 2, "consulted": 2, "parked": 3}  # calls of each story
-CARRIER: Final = "127.0.0.2"  # else all phones would be taken for the carrier's
+RECORDS: Final = {"blind": 2, "busy": 2, "consulted": 2, "parked": 3}  # CDRs per scenario
+CARRIER: Final = "127.0.0.2"  # otherwise all phones would be identified as the carrier
 MEDIA: Final = "127.0.0.3"
-NUMBER: Final = re.compile(r"\d+")  # of a story, in the names of who takes part
-WAIT_S: Final = 90.0  # for an answer, and for the last record: whoever is lost is so for longer
-Side = tuple[Party, Dialog]  # of a call
+NUMBER: Final = re.compile(r"\d+")  # scenario number, part of each party's name
+WAIT_S: Final = 90.0  # timeout for a response and for the last CDR
+Side = tuple[Party, Dialog]  # one party of a call
 
 
 class Office:
-    """Everybody who takes part; each kind of them has a switch, for some share a Call-ID."""
+    """All parties of a run. Each group has its own `Switch`, because some share a Call-ID."""
 
     def __init__(self, args: argparse.Namespace, server: Sipherd, carrier: int) -> None:
         self.args, self.server = args, server
@@ -101,23 +102,23 @@ class Office:
         self.switches = {name: Switch(at) for name in ("outside", "office", "colleagues")}
         self.switches["carrier"] = Switch(at, CARRIER, carrier)
         self.switches["media"] = Switch(at, MEDIA, carrier)
-        self.told: dict[int, str] = {}  # the stories that have come to their end, by number
+        self.told: dict[int, str] = {}  # completed scenarios, by number
         self.failures: list[str] = []
 
     def party(self, switch: str, user: str, says: str = "200 OK") -> Party:
-        """Somebody who calls, or is called by this name."""
+        """Create a party with this username on one of the switches."""
         made = Party(user, self.switches[switch], says=says)
         made.patience_s = WAIT_S
         return made
 
     def pause(self) -> None:
-        """People take their time."""
+        """Sleep for a random think time."""
         time.sleep(self.chance.uniform(0.0, 2 * self.args.pause))
 
-    # -- stories -----------------------------------------------------------------------------------
+    # -- scenarios ---------------------------------------------------------------------------------
 
     def begin(self, number: int) -> tuple[Side, Side]:
-        """Somebody from outside talks to Bob."""
+        """Set up a call from an external caller to Bob and return both parties."""
         self.party("media", f"music{number}")
         caller, bob = self.party("outside", f"caller{number}"), self.party("office", f"bob{number}")
         bob.register()
@@ -126,7 +127,7 @@ class Office:
         return (caller, ours), (bob, his)
 
     def blind(self, number: int) -> None:
-        """Bob transfers the caller to a number outside."""
+        """Run a blind transfer of the caller to a carrier number."""
         caller, (bob, call) = self.begin(number)
         far = self.party("carrier", f"far{number}")
         bob.refer(call, f"{far.user}@{DOMAIN}")
@@ -134,7 +135,7 @@ class Office:
         self.talk(caller, (far, far.taken()))
 
     def busy(self, number: int) -> None:
-        """That number is busy: they talk on."""
+        """Run a blind transfer to a busy number, after which the original call continues."""
         caller, (bob, call) = self.begin(number)
         far = self.party("carrier", f"far{number}", "486 Busy Here")
         bob.refer(call, f"{far.user}@{DOMAIN}")
@@ -142,7 +143,7 @@ class Office:
         self.talk(caller, (bob, call))
 
     def consulted(self, number: int) -> None:
-        """Bob has talked to that number before."""
+        """Run an attended transfer of the caller to a carrier number."""
         caller, (bob, call) = self.begin(number)
         far = self.party("carrier", f"far{number}")
         asking = bob.call(f"sip:{far.user}@{DOMAIN}")
@@ -153,7 +154,7 @@ class Office:
         self.talk(caller, (far, far.taken()))
 
     def parked(self, number: int) -> None:
-        """Carol fetches the caller where Bob has parked him."""
+        """Run a scenario in which Bob parks the caller and Carol retrieves the call."""
         (caller, ours), (bob, call) = self.begin(number)
         bob.refer(call, f"park{number}@{DOMAIN}")
         self.leave(bob, call)
@@ -164,12 +165,12 @@ class Office:
         self.talk((caller, ours), (carol, hers))
 
     def leave(self, party: Party, call: Dialog) -> None:
-        """Whoever has transferred somebody hears that it is done."""
+        """Expect the transferor to get the final NOTIFY and a BYE."""
         party.expect("NOTIFY", "SIP/2.0 200")
         party.expect("BYE", call.call_id)
 
     def talk(self, *sides: Side) -> None:
-        """Each hears the other, and one of them hangs up."""
+        """Check that INFO passes in both directions, then hang up from a random side."""
         for (speaker, call), (listener, _) in (sides, sides[::-1]):
             heard = len(listener.asked("INFO"))
             speaker.say(call)
@@ -179,7 +180,7 @@ class Office:
         first.hang_up(call, second)
 
     def tell(self, kind: str, number: int) -> None:
-        """One story; or how it has failed."""
+        """Run one scenario and record its success or failure."""
         try:
             getattr(self, kind)(number)
             self.told[number] = kind
@@ -187,7 +188,7 @@ class Office:
             self.failures.append(f"{kind} {number}: {error}")
 
     async def play(self) -> int:
-        """All stories, and the deaths meanwhile; how many there were."""
+        """Run all scenarios while killing workers, and return the number of kills."""
         killer = Killer(self.server, self.chance, self.args.calls / self.args.rate / 50)
         killing = asyncio.ensure_future(killer.kill([WORKER], self.args.kills, lambda _: None))
         kinds = itertools.cycle(self.args.stories.split(","))
@@ -205,13 +206,13 @@ class Office:
 
 
 def written(server: Sipherd) -> list[dict[str, Any]]:
-    """The records of calls, but for those to the media server, which not every caller gets to."""
+    """Return the CDRs, excluding music on hold calls, which not every caller reaches."""
     lines = records(server.directory)
     return [line for line in lines if not line["callee"].startswith("sip:music")]
 
 
 def books(server: Sipherd, told: dict[int, str]) -> tuple[dict[str, Any], dict[str, Any]]:
-    """What there is in the end, and what there has to be."""
+    """Return the actual and the expected final counts."""
     wanted = sum(RECORDS[kind] for kind in told.values())
     wait_until(lambda: len(written(server)) >= wanted, WAIT_S, 0.5)
     wait_until(lambda: not server.ctl("dlg_list")["count"], WAIT_S, 0.5)
@@ -241,7 +242,7 @@ def books(server: Sipherd, told: dict[int, str]) -> tuple[dict[str, Any], dict[s
 
 
 def perform(args: argparse.Namespace, folder: Path) -> tuple[dict[str, Any], bool]:
-    """The report, and whether all of it is as it must be."""
+    """Run the test and return the report and whether it passed."""
     carrier = free_port()
     policy = POLICY.replace("WAY", WAYS[args.way])
     media = f"{MEDIA}:{carrier}" if args.music else ""
@@ -268,7 +269,7 @@ def perform(args: argparse.Namespace, folder: Path) -> tuple[dict[str, Any], boo
 
 
 def arguments(*words: str) -> argparse.Namespace:
-    """What the command line says."""
+    """Parse the command line."""
     parser = options(
         __doc__,
         calls=400,

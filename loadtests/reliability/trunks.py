@@ -1,11 +1,12 @@
-"""Two nodes bring calls to a carrier that takes 30 at once: never one more, whatever dies.
+"""Two nodes must never exceed a carrier's limit of 30 concurrent calls, despite crashes.
 
     python -m loadtests.reliability.trunks [--attempts 1000] [--limit 30] [--seconds 5] [--brief]
 
-In each round all attempts come at once, half to each node, and then a hundred phones call again and
-again. The carrier counts. A worker is killed (-9) in the second round, and all of node 2 in the
-third. In the fourth node 1 is alone, and has all places when the other's lease is over. In the last
-node 2 is back. After each round no node counts any call any more.
+In each round all attempts arrive at once, half at each node, and then 100 phones redial
+continuously. The carrier counts concurrent calls. A worker is killed with SIGKILL in round 2, and
+all of node 2 in round 3. In round 4 node 1 is alone and gets all channels once the other node's
+lease has expired. In the last round node 2 is back. After each round every node's call count must
+be zero.
 """
 
 from __future__ import annotations
@@ -28,11 +29,11 @@ from loadtests.phones.agents import Call, Callee, Incoming, Tally
 from loadtests.phones.wire import GIVE_UP, Line, Packet
 from loadtests.results.command import measure, options
 
-# -- A carrier that takes so many calls at once, and judges whoever sends it more -----------------
+# -- A carrier with a concurrent call limit that records every violation --------------------------
 
 
 class Trunk(Line):
-    """Answers whichever node has asked."""
+    """The carrier's socket, which sends each response to the address in the top Via."""
 
     def send(self, text: str, to: tuple[str, int] | None = None) -> None:
         host, _, port = re.findall(r"^Via: \S+ ([^;]+)", text, re.MULTILINE)[0].partition(":")
@@ -40,7 +41,7 @@ class Trunk(Line):
 
 
 class Carrier(Callee):
-    """Takes every call at once, and counts those that are up."""
+    """A carrier that answers every call at once and counts concurrent calls."""
 
     def __init__(self, line: Line, tally: Tally, chance: random.Random, limit: int) -> None:
         super().__init__(line, tally, chance)
@@ -66,7 +67,7 @@ class Carrier(Callee):
 
 
 class Attempt(Call):
-    """A call that is refused while all places are taken."""
+    """A call attempt that may be rejected with 503 when all channels are in use."""
 
     def __init__(self, line: Line, tally: Tally, chance: random.Random) -> None:
         super().__init__(line, "49301234567", "answer", tally, chance)
@@ -87,7 +88,7 @@ class Attempt(Call):
 
 
 class Rush:
-    """Attempts that all come at once; who gets through stays until everybody has an answer."""
+    """A burst of simultaneous attempts. Answered calls stay up until all have a response."""
 
     def __init__(self, lines: list[Line], attempts: int, tally: Tally, chance: random.Random):
         self.waiting = attempts
@@ -97,19 +98,19 @@ class Rush:
         ]
 
     async def run(self) -> int:
-        """How many were refused."""
+        """Run all attempts and return how many were rejected."""
         await asyncio.gather(*(attempt.run() for attempt in self.attempts))
         return sum(attempt.is_refused for attempt in self.attempts)
 
     def note(self) -> None:
-        """One more has an answer."""
+        """Count one attempt that has received its final response."""
         self.waiting -= 1
         if self.waiting == 0:
             self.answered.set()
 
 
 class Rushing(Attempt):
-    """One of them."""
+    """A call attempt that is part of a `Rush`."""
 
     def __init__(self, rush: Rush, line: Line, tally: Tally, chance: random.Random) -> None:
         super().__init__(line, tally, chance)
@@ -129,7 +130,7 @@ class Rushing(Attempt):
 
 
 async def dial_on(line: Line, tally: Tally, chance: random.Random, until: float) -> int:
-    """One phone that calls again and again; how often it was refused."""
+    """Redial from one phone until the deadline, and return the number of rejections."""
     refused = 0
     while time.monotonic() < until:
         attempt = Attempt(line, tally, chance)
@@ -161,7 +162,7 @@ probe = 0
 north = {{ uri = "sip:{address}", calls = {limit} }}
 """
 CONTENTS = ("location", "dialogs", "destinations", "profiles", "limits")
-LINES = 20  # to each node
+LINES = 20  # sockets per node
 PHONES = 100
 PATIENCE_S = 90.0
 STILL_COUNTED = "calls are still counted"
@@ -169,7 +170,7 @@ Report = dict[str, Any]
 
 
 class Run:
-    """The nodes, the carrier and those who call it."""
+    """The nodes, the carrier and the callers of one run."""
 
     def __init__(self, folder: Path, args: argparse.Namespace) -> None:
         self.folder = folder
@@ -178,7 +179,7 @@ class Run:
         self.tally = Tally()
         self.rounds: dict[str, Report] = {}
         self.nodes: tuple[ClusterNode, ...] = ()
-        self.refused_in_turn = 0  # though the carrier had no call
+        self.refused_in_turn = 0  # rejections while the carrier had no call
 
     async def play(self) -> None:
         line = await Trunk.open(("", 0))
@@ -201,7 +202,7 @@ class Run:
         self.wait("the nodes are not synced", lambda: all(n.status()["synced"] for n in self.nodes))
 
     async def go_through(self) -> None:
-        """All rounds."""
+        """Run all rounds."""
         first, second = self.nodes
         await self.play_round("both", self.nodes)
         await self.play_round("worker killed", self.nodes, self.kill_worker)
@@ -215,7 +216,7 @@ class Run:
         await self.play_round("node 2 back", self.nodes)
 
     async def take_turns(self) -> None:
-        """One call at a time, now at this node and now at that: the places follow them."""
+        """Make single calls at alternating nodes, so that the quota has to follow them."""
         for node in 5 * self.nodes:
             await asyncio.to_thread(self.wait, STILL_COUNTED, lambda: not self.count(self.nodes))
             line = await Line.open((node.host, node.port))
@@ -234,7 +235,7 @@ class Run:
         os.kill(self.nodes[0].workers_alive()[0], signal.SIGKILL)
 
     async def kill_node(self) -> None:
-        """What its calls need comes when it is back."""
+        """Kill node 2 and restart it, so that its calls can finish."""
         second = self.nodes[1]
         await asyncio.to_thread(second.kill_everything)
         await asyncio.sleep(3)
@@ -246,7 +247,7 @@ class Run:
         nodes: tuple[ClusterNode, ...],
         meanwhile: Callable[[], Awaitable[None]] | None = None,
     ) -> None:
-        """All attempts at once, when all places are divided; then every count has to be 0."""
+        """Wait until the quotas add up, run a burst, and wait until all counts are zero."""
         counted = time.monotonic()
         await asyncio.to_thread(
             self.wait, "places are missing", lambda: sum(map(share_of, nodes)) == self.args.limit
@@ -281,7 +282,7 @@ class Run:
         }
 
     def count(self, nodes: tuple[ClusterNode, ...]) -> int:
-        """The calls that nodes count, each those of all."""
+        """Return the sum of the nodes' cluster-wide call counts."""
         return sum(map(calls_of, nodes))
 
     def wait(self, complaint: str, condition: Callable[[], bool]) -> None:
@@ -290,17 +291,17 @@ class Run:
 
 
 def calls_of(node: ClusterNode) -> int:
-    """The calls on the gateway as a node counts them, of all nodes."""
+    """Return a node's cluster-wide count of calls on the gateway."""
     return int(node.ctl("gateway_list")["Gateways"][0]["calls"])
 
 
 def share_of(node: ClusterNode) -> int:
-    """How many calls a node may bring to the gateway."""
+    """Return a node's quota of calls on the gateway."""
     return node.ctl("gateway_list")["Gateways"][0]["share"] or 0
 
 
 def perform(args: argparse.Namespace, folder: Path) -> tuple[Report, bool]:
-    """The report, and whether all of it is as it must be."""
+    """Run the test and return the report and whether it passed."""
     run = Run(folder, args)
     asyncio.run(run.play())
     report = {
@@ -318,7 +319,7 @@ def perform(args: argparse.Namespace, folder: Path) -> tuple[Report, bool]:
 
 
 def arguments(*words: str) -> argparse.Namespace:
-    """What the command line says."""
+    """Parse the command line."""
     parser = options(
         __doc__,
         attempts=(1_000, "at once, in each round"),

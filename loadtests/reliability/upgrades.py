@@ -1,17 +1,19 @@
-"""SIGUSR2 twenty times under load: another version of the program takes over each time.
+"""Upgrade a server twenty times under load with SIGUSR2, each time to a new version.
 
     python -m loadtests.reliability.upgrades [--times 20] [--rate N] [--first FOLDER] [--failing]
         [--reloads SECONDS]
 
-Versions are copies of this one with another number, and a link says which is installed. The server
-can begin with the compiled sources of an older version (--first), and each upgrade can come after
-one that fails when its workers serve already, and is undone (--failing). SIGHUP can come all the
-time as well (--reloads). Telephones register and call meanwhile, and generator.c offers a steady
-load. OPTIONS that are never repeated are sent all the time: each of them is answered, and the
-longest wait for an answer is the gap.
-Afterwards no transaction has failed and nothing is missing; after each upgrade every process that
-serves was of the new version; memory and descriptors stay as they are.
-Exit status 1: one of these is not so.
+The versions are renumbered copies of this one, and a symlink selects the installed one. With
+--first the server starts from a compiled older version. With --failing each upgrade is preceded by
+one that fails after its workers have started serving, and is rolled back. With --reloads, SIGHUP is
+also sent periodically.
+
+Meanwhile phones register and call, and generator.c offers a steady load. OPTIONS pings are sent
+continuously without retransmission. Each must get a response, and the longest wait is reported as
+the gap. No transaction may fail and no binding be lost. After each upgrade all serving processes
+must run the new version, and memory and descriptors must not grow.
+
+Exit status: 1 if a check fails.
 """
 
 from __future__ import annotations
@@ -44,11 +46,11 @@ LOST_S = 3.0
 LOOK_S = 0.02
 GREW_BYTES = 1 << 20
 FAILING: Edits = {"control/process": ("asyncio.run(_serve(child))", "1 / 0")}
-DRAINING_FDS = 20  # of workers that still drain at the end of a short run
+DRAINING_FDS = 20  # allowance for workers still draining at the end of a short run
 
 
 class Upgradable(Sipherd):
-    """A server that runs what a link points to."""
+    """A server that runs the version that the `current` symlink points to."""
 
     def __init__(self, folder: Path) -> None:
         super().__init__(folder, capacity=CAPACITY)
@@ -57,7 +59,7 @@ class Upgradable(Sipherd):
         self.programs = Programs(place)
 
     def spawn(self) -> None:
-        """Start it out of the link, and not in the folder of a version."""
+        """Start the server through the symlink, outside any version's directory."""
         with self.log_path.open("ab") as log:
             self.process = subprocess.Popen(
                 self.command(),
@@ -69,7 +71,7 @@ class Upgradable(Sipherd):
             )
 
     def versions(self) -> dict[int, str]:
-        """The version of each process; none while nobody can be asked."""
+        """Return the version of each process by PID, or {} if the control process is down."""
         try:
             rows = ask(self.runtime_dir, "ps", {})["result"]["Processes"]
         except SipherdError:
@@ -78,16 +80,16 @@ class Upgradable(Sipherd):
 
 
 class Prober:
-    """OPTIONS at a steady pace from many ports, none of them repeated."""
+    """Sends OPTIONS pings at a steady rate from many ports, without retransmission."""
 
     def __init__(self) -> None:
         self.lines: list[Line] = []
         self.sent: dict[str, float] = {}
-        self.waits: list[tuple[float, float]] = []  # when it was sent, and for how long it waited
+        self.waits: list[tuple[float, float]] = []  # (send time, response time)
         self.ended = False
 
     async def run(self, address: tuple[str, int]) -> None:
-        """Send until it is ended."""
+        """Send pings until `ended` is set."""
         self.lines = [await Line.open(address) for _ in range(16)]
         number = 0
         while not self.ended:
@@ -99,7 +101,7 @@ class Prober:
             line.close()
 
     def probe(self, line: Line, name: str) -> None:
-        """One question; the line forgets it with its answer."""
+        """Send one ping and record its response time when the response arrives."""
         self.sent[name] = time.monotonic()
 
         def answered(_: Packet) -> None:
@@ -111,14 +113,14 @@ class Prober:
         line.probe(name)
 
     def longest(self, since: float) -> float:
-        """The longest wait of what has been sent since then, what still waits included."""
+        """Return the longest response time of pings sent since `since`, including pending ones."""
         now = time.monotonic()
         waits = [wait for began, wait in self.waits if began >= since]
         return max([*waits, *(now - began for began in self.sent.values())], default=0.0)
 
 
 class Upgrades:
-    """The load, the upgrades and what was seen of them."""
+    """The traffic, the upgrades and the measurements of one run."""
 
     def __init__(self, server: Upgradable, args: argparse.Namespace) -> None:
         self.server, self.args = server, args
@@ -132,7 +134,7 @@ class Upgrades:
         self.samples: list[Sample] = []
 
     async def become(self, version: str, edits: Edits, outcome: str) -> float:
-        """One SIGUSR2; wait until the log says what has become of it, and how long that took."""
+        """Install a version, send SIGUSR2, and return the seconds until `outcome` is logged."""
         await asyncio.to_thread(self.server.programs.install, version, edits)
         before = self.server.log.count(outcome)
         began = time.monotonic()
@@ -145,7 +147,7 @@ class Upgrades:
         return time.monotonic() - began
 
     async def fail(self, number: int) -> None:
-        """An upgrade that is undone: afterwards all that serve are of the version before."""
+        """Trigger a failing upgrade and wait until it has been rolled back."""
         before = set(self.server.versions().values())
         await self.become(f"{number + 2}-failing", FAILING, "upgrade failed")
         until = time.monotonic() + PATIENCE_S
@@ -156,7 +158,7 @@ class Upgrades:
             await asyncio.sleep(LOOK_S)
 
     async def upgrade(self, number: int) -> None:
-        """One upgrade; wait until all that serve are of the new version."""
+        """Upgrade once and check that all serving processes run the new version."""
         version, began = str(number + 2), time.monotonic()
         if self.args.failing:
             await self.fail(number)
@@ -168,13 +170,13 @@ class Upgrades:
         self.gaps_s.append(self.prober.longest(began))
 
     async def reload(self) -> None:
-        """SIGHUP at a steady pace, whatever else the server is at."""
+        """Send SIGHUP periodically, regardless of upgrades in progress."""
         while True:
             os.kill(self.server.pid, signal.SIGHUP)
             await asyncio.sleep(self.args.reloads)
 
     async def run(self) -> None:
-        """All of it, and the load to its end."""
+        """Run all upgrades under load and let the traffic finish."""
         await self.traffic.prepare()
         self.traffic.start()
         reloading = asyncio.ensure_future(self.reload()) if self.args.reloads else None
@@ -193,7 +195,7 @@ class Upgrades:
 
 
 def run(args: argparse.Namespace, folder: Path) -> tuple[dict[str, Any], bool]:
-    """The report, and whether all of it is as it must be."""
+    """Run the test and return the report and whether it passed."""
     server = Upgradable(folder)
     if args.first:
         server.programs.place("1", args.first)

@@ -1,15 +1,15 @@
-"""kill -9 of the whole server with 100 000 registered telephones, then start it again.
+"""Kill a server with 100,000 registered phones using SIGKILL, then restart it.
 
     python -m loadtests.reliability.warm_restart [--phones 100000] [--limit 2.0]
     python -m loadtests.reliability.warm_restart --how supervisor --times 20 --limit 1.0
 
-Registers them all, kills every process, starts the server and takes the time until OPTIONS is
-answered by it. Or it kills the supervisor alone, which takes the others with it, and starts it
-again after the pause that systemd makes (RestartSec of conf/sipherd.service); then the time is
-that from the kill to the answer, while generator.c goes on with refreshes. Then every binding must
-be there as it was (`ul_dump`, contact by contact), the table must be clean, and calls must find
-their callees.
-Exit status 1: one of these is not so, or it took longer than the limit.
+By default all processes are killed, and the time from the start to the first response to OPTIONS is
+measured. With `--how supervisor` only the supervisor is killed, which ends its children, and it is
+restarted after systemd's delay (RestartSec in conf/sipherd.service). The time is then measured from
+the kill, while generator.c keeps refreshing. Afterwards every binding must be unchanged in
+`ul_dump`, the table must be intact, and refreshes must work.
+
+Exit status: 1 if a check fails or the restart exceeds the limit.
 """
 
 from __future__ import annotations
@@ -29,11 +29,11 @@ from loadtests.phones.generating import generate, local_ports
 from loadtests.results.command import measure, options
 
 RESTART_SEC = 0.1
-FILLING_S = 1.5  # for the generator to register its telephones
+FILLING_S = 1.5  # time for the generator to register its phones
 
 
 def contacts(server: Sipherd) -> dict[str, str]:
-    """Contact by user, as `ul_dump` shows them."""
+    """Return each user's contact, from `ul_dump`."""
     return {
         aor.partition("@")[0]: rows[0]["Contact"] if rows else ""
         for aor, rows in server.bindings().items()
@@ -41,7 +41,7 @@ def contacts(server: Sipherd) -> dict[str, str]:
 
 
 def restart(server: Sipherd, how: str) -> float:
-    """Kill it and start it again; the seconds that count."""
+    """Kill and restart the server, and return the measured seconds."""
     if how == "everything":
         server.kill_everything()
         return server.start()
@@ -55,11 +55,11 @@ def restart(server: Sipherd, how: str) -> float:
 
 
 def keep_refreshing(server: Sipherd, args: argparse.Namespace) -> Future[dict[str, Any]] | None:
-    """Telephones that go on meanwhile, and give up after 8 seconds."""
+    """Start background refreshes with an 8 s timeout, unless the whole server is killed."""
     if args.how == "everything":
         return None
     seconds = 2.0 * args.times + 1.0
-    # So many that nobody refreshes again before having given up, 8 s later (RFC 3261 §10.2).
+    # Enough users that none refreshes again before its 8 s timeout (RFC 3261 §10.2).
     users = min(5_000, args.phones)
     load = ("-u", users, "-r", users / 10, "-d", seconds)
     return ThreadPoolExecutor(1).submit(
@@ -68,7 +68,7 @@ def keep_refreshing(server: Sipherd, args: argparse.Namespace) -> Future[dict[st
 
 
 def run(args: argparse.Namespace, folder: Path) -> tuple[dict[str, Any], bool]:
-    """The report, and whether all of it is as it must be."""
+    """Run the test and return the report and whether it passed."""
     server = Sipherd(folder, capacity=int(args.phones * 1.2))
     try:
         cold = server.start()

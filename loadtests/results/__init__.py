@@ -1,1 +1,1 @@
-"""What a run shows: its command line, its report, its pictures."""
+"""Command lines, reports and charts of the load tests."""

@@ -1,4 +1,4 @@
-"""How the commands of this folder begin and end: their options, their report, their exit status."""
+"""Shared option parsing, report output and exit status of the load test commands."""
 
 from __future__ import annotations
 
@@ -18,9 +18,9 @@ Measure = Callable[[argparse.Namespace, Path], tuple[Report, bool]]
 
 
 def options(about: str | None, **defaults: Any) -> argparse.ArgumentParser:
-    """The options of a command: defaults, or pairs of a default and what the option means.
+    """Build an argument parser from keyword defaults, or (default, help text) pairs.
 
-    `--help` shows what its module says of it.
+    `about`, usually the module's docstring, is shown by `--help`.
     """
     raw = argparse.RawDescriptionHelpFormatter
     parser = argparse.ArgumentParser(description=about, formatter_class=raw)
@@ -34,7 +34,7 @@ def options(about: str | None, **defaults: Any) -> argparse.ArgumentParser:
 def measure(
     run: Measure, args: argparse.Namespace, show: Callable[[Report], None] | None = None
 ) -> int:
-    """Run in a folder of its own, and print the report as a line of JSON; 1 if a bar is missed."""
+    """Run a test in a temporary directory, print its JSON report, and return the exit status."""
     name = Path(inspect.getfile(run)).stem
     with tempfile.TemporaryDirectory(prefix=f"{name}-") as folder:
         try:

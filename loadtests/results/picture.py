@@ -1,4 +1,4 @@
-"""The course of a run, second by second, and a picture of it."""
+"""Per-second statistics of a run, and PNG charts of them."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ SHARES = (0.5, 0.95, 0.99)
 
 
 def percentile(ordered: list[float], share: float) -> float:
-    """The value that `share` of them do not exceed; 0 of none."""
+    """Return the `share` quantile of a sorted list, or 0 if the list is empty."""
     if not ordered:
         return 0.0
     return ordered[min(len(ordered) - 1, int(share * len(ordered)))]
@@ -18,7 +18,7 @@ def percentile(ordered: list[float], share: float) -> float:
 
 @dataclass(frozen=True)
 class Second:
-    """What one second saw: operations, failures, percentiles of milliseconds, other events."""
+    """One second's operations, failures, latency percentiles in ms, and other events."""
 
     at: int
     count: int
@@ -29,7 +29,7 @@ class Second:
 
 @dataclass
 class Course:
-    """All seconds of a run; of those that are past only the figures are kept."""
+    """The per-second statistics of a run. Raw samples are kept only for the current second."""
 
     seconds: list[Second] = field(default_factory=list)
     _at: int = -1
@@ -37,7 +37,7 @@ class Course:
     _failed: int = 0
 
     def note(self, at: float, milliseconds: float, failed: bool) -> None:
-        """An operation has ended `at` seconds after the beginning."""
+        """Record an operation that finished `at` seconds into the run."""
         if int(at) > self._at:
             self.close()
             self._at = int(at)
@@ -45,7 +45,7 @@ class Course:
         self._failed += failed
 
     def close(self) -> None:
-        """The second that was open is over."""
+        """Summarise the current second and append it to `seconds`."""
         if self._latencies:
             ordered = sorted(self._latencies)
             shown = tuple(percentile(ordered, share) for share in SHARES)
@@ -55,7 +55,7 @@ class Course:
 
 @dataclass(frozen=True)
 class Panel:
-    """One diagram of a picture: curves over the same seconds, or bars."""
+    """One panel of a chart: curves or bars over a shared time axis."""
 
     label: str
     curves: Mapping[str, Sequence[float]]
@@ -65,7 +65,7 @@ class Panel:
 
 
 def draw(course: Course, path: Path, title: str) -> None:
-    """Rate, latency, failures and other events over time, as PNG."""
+    """Draw rate, latency, failures and other events over time as a PNG file."""
     at = [each.at for each in course.seconds]
     latencies = {
         f"p{share * 100:.0f}": [each.latencies[number] for each in course.seconds]
@@ -84,8 +84,8 @@ def draw(course: Course, path: Path, title: str) -> None:
 
 
 def draw_panels(panels: Sequence[Panel], path: Path, title: str) -> None:
-    """Diagrams one above the other, over the same seconds, as PNG."""
-    from matplotlib.figure import Figure  # of the extra `load`; wanted here only
+    """Draw stacked panels with a shared time axis as a PNG file."""
+    from matplotlib.figure import Figure  # from the `load` extra; needed only here
 
     figure = Figure(figsize=(10, 2.6 * len(panels)), layout="constrained")
     figure.suptitle(title)

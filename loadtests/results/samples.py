@@ -1,4 +1,4 @@
-"""Memory, descriptors and fill of a running server, looked at again and again; and their slopes."""
+"""Periodic samples of a server's memory, descriptors and statistics, and their trends."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ MEGABYTE = 1 << 20
 
 @dataclass(frozen=True)
 class Sample:
-    """One look: anonymous memory and open files of each process by its title, and statistics."""
+    """One sample: anonymous memory and open files by process title, and statistics."""
 
     at: float
     memory: dict[str, int]
@@ -25,7 +25,7 @@ class Sample:
 
 
 def take(server: Sipherd, at: float, names: Sequence[str] = ()) -> Sample:
-    """Look at every process now."""
+    """Sample all of the server's processes and the named statistics."""
     titles = {pid: processes.title(pid) for pid in processes.tree(server.pid)}
     ours = {pid: title for pid, title in titles.items() if title.startswith("sipherd: ")}
     figures = figures_of(server, *names) if names else {}
@@ -38,20 +38,20 @@ def take(server: Sipherd, at: float, names: Sequence[str] = ()) -> Sample:
 
 
 def figures_of(server: Sipherd, *names: str) -> dict[str, int]:
-    """Statistics, asked without a process of their own."""
+    """Return statistics over the control socket, without starting a process."""
     answer = ask(server.runtime_dir, "get_statistics", {"statistics": list(names)})
     found: dict[str, int] = answer["result"]
     return found
 
 
 def editions(server: Sipherd) -> dict[int, int]:
-    """The edition of each process but the supervisor, by process id."""
+    """Return the configuration revision of each process except the supervisor, by PID."""
     rows = ask(server.runtime_dir, "ps", {})["result"]["Processes"]
     return {row["PID"]: row["Edition"] for row in rows[1:]}
 
 
 def growth(points: Sequence[tuple[float, float]]) -> float:
-    """How much a series grew from its first to its last point, by the line that fits it best."""
+    """Return a series' growth from first to last point along its least-squares line."""
     middle = sum(x for x, _ in points) / max(1, len(points))
     spread = sum((x - middle) ** 2 for x, _ in points)
     if not spread:
@@ -61,14 +61,14 @@ def growth(points: Sequence[tuple[float, float]]) -> float:
 
 
 def growths(samples: Sequence[Sample], of: Callable[[Sample], dict[str, int]]) -> dict[str, int]:
-    """What grew in the second half of a run: of each process, or figure, that was always there."""
+    """Return the growth in a run's second half for each key present in all its samples."""
     half = samples[len(samples) // 2 :]
     names = set.intersection(*(set(of(each)) for each in half)) if half else set()
     return {name: round(growth([(each.at, of(each)[name]) for each in half])) for name in names}
 
 
 def draw_samples(samples: Sequence[Sample], path: Path, title: str, *more: Panel) -> None:
-    """Memory, descriptors and statistics over time, as PNG."""
+    """Draw memory, descriptors and statistics over time as a PNG file."""
     at = [each.at for each in samples]
     names = sorted({name for each in samples for name in each.memory})
     memory = {

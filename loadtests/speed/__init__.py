@@ -1,1 +1,1 @@
-"""How fast something is, or what it costs."""
+"""Benchmarks of throughput, latency, CPU time and memory."""

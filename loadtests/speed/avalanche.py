@@ -1,11 +1,13 @@
-"""Power is back: 100 000 telephones with digest come to life within 30 seconds.
+"""Registration avalanche: 100,000 phones with digest authentication boot within 30 s.
 
     python -m loadtests.speed.avalanche [--phones 100000] [--seconds 30] [--within 90]
         [--picture FILE]
 
-avalanche.c plays them, by the book (its head says which); two workers have nothing in memory and
-every user in a database. Afterwards each telephone is registered, nobody was replaced, the table is
-clean. Exit status 1: one of these is not so.
+avalanche.c simulates the phones; its header comment lists the rules that they follow. The server
+has two workers, an empty cache and all users in a database. Afterwards every phone must be
+registered, no process may have been replaced, and the table must be intact.
+
+Exit status: 1 if a check fails.
 """
 
 from __future__ import annotations
@@ -40,7 +42,7 @@ nonces = {room}
 
 
 def prepare(args: argparse.Namespace, folder: Path) -> Sipherd:
-    """A server whose database knows everybody."""
+    """Create a server whose database contains all users."""
     url = sqlite_subscribers(folder / "users.db", args.phones)
     room = int(args.phones * 1.25) + 1_000
     settings = SETTINGS.format(url=url, mode=args.mode, room=room)
@@ -48,7 +50,7 @@ def prepare(args: argparse.Namespace, folder: Path) -> Sipherd:
 
 
 def let_loose(server: Sipherd, args: argparse.Namespace, course: Path) -> dict[str, Any]:
-    """Run avalanche.c, and say every few seconds how far it has come."""
+    """Run avalanche.c, print its progress, and return its result."""
     words = {
         "-t": f"{server.host}:{server.port}",
         "-u": args.phones,
@@ -75,13 +77,13 @@ def let_loose(server: Sipherd, args: argparse.Namespace, course: Path) -> dict[s
 
 
 def seconds_of(course: Path) -> list[dict[str, Any]]:
-    """What the generator has written so far; a line may be unfinished."""
+    """Return the generator's per-second records so far, skipping an incomplete line."""
     lines = course.read_text().splitlines() if course.exists() else []
     return [json.loads(line) for line in lines if line.endswith("}")]
 
 
 def drawn(seconds: list[dict[str, Any]]) -> Course:
-    """The course as pictures want it: operations are telephones that got their 200."""
+    """Convert the per-second records for charting, counting registrations as operations."""
     return Course(
         [
             Second(
@@ -97,7 +99,7 @@ def drawn(seconds: list[dict[str, Any]]) -> Course:
 
 
 def run(args: argparse.Namespace, folder: Path) -> tuple[dict[str, Any], bool]:
-    """The report, and whether all of it is as it must be."""
+    """Run the test and return the report and whether it passed."""
     server = prepare(args, folder)
     course = folder / "course.json"
     with server:
@@ -133,7 +135,7 @@ def run(args: argparse.Namespace, folder: Path) -> tuple[dict[str, Any], bool]:
 
 
 def print_table(report: dict[str, Any]) -> None:
-    """What a reader wants to see."""
+    """Print the main results as a table."""
     rows = {
         "telephones registered": f"{report['registered']} of {report['phones']}",
         "all were after, s": f"{report['seconds']:.1f}",

@@ -1,11 +1,13 @@
-"""How soon busy lamps are right while very many watch, and what that costs each call.
+"""Measure BLF notification latency and CPU cost per call with many watchers.
 
     python -m loadtests.speed.blf [--phones 10000] [--watchers 10] [--rate 50] [--seconds 15]
 
-The phones call each other: it rings for two seconds, and they talk for four. First nobody watches,
-then so many watch each phone, every one by a subscription of its own. A lamp is wrong from the
-moment a phone sends what changes the call until the last watcher has the NOTIFY that says so.
-Exit status 1: a lamp was wrong for longer than a second, or lit in the end, or a call failed.
+The phones call each other, ringing for two seconds and talking for four. The calls run first
+without watchers and then with `--watchers` subscriptions per phone. BLF state is stale from the
+moment a phone sends a message that changes the call until the last watcher has the NOTIFY.
+
+Exit status: 1 if state was stale for over a second, a phone still shows busy at the end, or a call
+failed.
 """
 
 from __future__ import annotations
@@ -31,47 +33,47 @@ from loadtests.results.picture import percentile
 from proxy.subscriptions.notifier import PAUSE_S
 
 BAR_MS: Final = 1_000.0
-LINES: Final = 64  # of all watchers
-REGISTERS, SUBSCRIBES = 100, 1_000  # at a time
+LINES: Final = 64  # sockets shared by all watchers
+REGISTERS, SUBSCRIBES = 100, 1_000  # batch sizes
 REPEAT_S: Final = 2.0
 SETTLE_S: Final = 10.0
-LONGEST_S: Final = 110.0  # of everything
+LONGEST_S: Final = 110.0  # timeout of the whole run
 DARK: Final = "terminated"
 STATE: Final = re.compile(r"<state>(\w+)<")
 
 
 async def until(condition: Callable[[], object], seconds: float) -> None:
-    """Wait until something is so, or time is over."""
+    """Wait until `condition()` is true or `seconds` have passed."""
     deadline = time.monotonic() + seconds
     while not condition() and time.monotonic() < deadline:
         await asyncio.sleep(0.01)
 
 
 class Lamps:
-    """What every watcher sees, and which phones' lamps are wrong since when."""
+    """Tracks the BLF state that each watcher shows, and which phones' state is stale."""
 
     def __init__(self, phones: int, watchers: int) -> None:
-        self.watchers = watchers  # of each phone
+        self.watchers = watchers  # per phone
         self.shown = [""] * (phones * watchers)
         self.wrong: dict[int, tuple[str, float]] = {}
         self.took_ms: list[float] = []
-        self.overtaken = 0  # wrong until the call changed again
+        self.overtaken = 0  # still stale when the call changed again
         self.notified = 0
 
     def change(self, phone: int, state: str) -> None:
-        """What the lamps of a phone have to show from this moment."""
+        """Record the state that a phone's watchers must show from now on."""
         if self.watchers:
             self.overtaken += phone in self.wrong
             self.wrong[phone] = (state, time.monotonic())
 
     def show(self, watcher: int, state: str) -> None:
-        """One lamp is told its state."""
+        """Record the state that a watcher received in a NOTIFY."""
         self.notified += 1
         self.shown[watcher] = state
         self.look(watcher // self.watchers)
 
     def look(self, phone: int) -> None:
-        """Whether all lamps of a phone are right."""
+        """Record the latency if all of a phone's watchers now show the expected state."""
         wanted, since = self.wrong.get(phone, ("", 0.0))
         first = phone * self.watchers
         if all(each == wanted for each in self.shown[first : first + self.watchers]):
@@ -80,9 +82,9 @@ class Lamps:
 
 
 class Run:
-    """All phones, and what was found."""
+    """The phones and the results of one BLF run."""
 
-    # both longer than PAUSE_S, for which a change may have to wait
+    # both longer than PAUSE_S, by which a notification may be delayed
     ring_s, talk_s = 2.0, 4.0
     kind = Lamps
 
@@ -100,7 +102,7 @@ class Run:
         self.subscribed_s = 0.0
 
     async def play(self) -> None:
-        """The calls with nobody watching, and once more."""
+        """Run the calls without watchers and then with watchers."""
         await self.register()
         self.cost_ms["unwatched"] = await self.call()
         began = time.monotonic()
@@ -110,7 +112,7 @@ class Run:
         self.cost_ms["watched"] = await self.call()
 
     async def register(self) -> None:
-        """All phones, each half by one line."""
+        """Register all phones, with one socket for the callers and one for the callees."""
         self.line = await Line.open(self.address, self.here)
         self.callee = Ringing(self, await Line.open(self.address, self.here))
         lines = (self.line, self.callee.line)
@@ -123,7 +125,7 @@ class Run:
             await asyncio.gather(*(phone.register(3600) for phone in some))
 
     async def subscribe(self) -> None:
-        """Everybody watches a phone, and asks again until its lamp shows something."""
+        """Subscribe all watchers, retransmitting until each has received a NOTIFY."""
         self.lamps = self.kind(2 * self.pairs, self.args.watchers)
         shown = self.lamps.shown
         lines = [await Line.open(self.address, self.here) for _ in range(LINES)]
@@ -138,14 +140,14 @@ class Run:
                 await until(lambda some=some: all(shown[some.start : some.stop]), REPEAT_S)
 
     def notified(self, line: Line, packet: Packet) -> None:
-        """A watcher answers, and looks at its lamp."""
+        """Respond to a NOTIFY and record its state for the watcher."""
         if packet.method == "NOTIFY" and not packet.status:
             line.send(respond(line, packet, "200 OK", ""))
             watcher = int(packet.get("call-id").removeprefix("lamp-"))
             self.lamps.show(watcher, STATE.findall(packet.body)[0])
 
     async def call(self) -> dict[str, float]:
-        """Make the calls; the processor time of each, in milliseconds."""
+        """Make the calls and return the CPU time per call in milliseconds, by process role."""
         before, calls = self.server.cpu_by_role(), round(self.args.rate * self.args.seconds)
         await self.make_calls(lambda made: made < calls)
         after = self.server.cpu_by_role()
@@ -155,7 +157,7 @@ class Run:
         }
 
     async def make_calls(self, go_on: Callable[[int], bool]) -> None:
-        """Begin a call after the other for as long as that is wanted, and see all to their end."""
+        """Start calls at the set rate while `go_on` returns True, then wait for them to end."""
         tasks: list[asyncio.Task[None]] = []
         began = time.monotonic()
         while go_on(len(tasks)):
@@ -166,13 +168,13 @@ class Run:
         await until(lambda: not self.lamps.wrong, SETTLE_S)
 
     async def talk(self, pair: int) -> None:
-        """One call of a pair of phones, which are in no other."""
+        """Make one call between a pair of idle phones."""
         await Talk(self, pair).run()
         self.idle.append(pair)
 
 
 def subscription(watcher: int, phone: int, line: Line) -> str:
-    """The SUBSCRIBE of one watcher."""
+    """Build the SUBSCRIBE of one watcher."""
     uri = f"sip:u{phone}@{DOMAIN}"
     names = (f"<sip:w{watcher}@{DOMAIN}>;tag=w{watcher}", f"<{uri}>")
     extra = f"Contact: <sip:w{watcher}@{line.address}>\r\nEvent: dialog\r\nExpires: 3600\r\n"
@@ -180,11 +182,11 @@ def subscription(watcher: int, phone: int, line: Line) -> str:
 
 
 class Ringing(Callee):
-    """The second half of the phones: each lets it ring, and answers."""
+    """The callees (second half of the phones), which ring and then answer."""
 
     def __init__(self, run: Run, line: Line) -> None:
         super().__init__(line, run.tally, run.chance)
-        self.all = run  # whose lamps change
+        self.all = run  # for its BLF tracker
 
     async def decide(self, call: Incoming) -> None:
         phone = int(call.invite.uri.removeprefix("sip:u").partition("@")[0])
@@ -195,7 +197,7 @@ class Ringing(Callee):
 
 
 class Talk(Call):
-    """A phone of the first half calls its partner, and hangs up."""
+    """A call from a phone in the first half to its partner, ended by the caller."""
 
     def __init__(self, run: Run, phone: int) -> None:
         self.lamps, self.phones = run.lamps, (phone, phone + run.pairs)
@@ -214,7 +216,7 @@ class Talk(Call):
 
 
 def perform(args: argparse.Namespace, folder: Path) -> tuple[Report, bool]:
-    """Measure a server of our own."""
+    """Run the benchmark on a new server and return the report and whether it passed."""
     watchers = args.phones * args.watchers
     settings = f"[dialog]\nenabled = true\ncapacity = {watchers + 10_000}\n"
     with Sipherd(folder, capacity=2 * args.phones, settings=settings) as server:

@@ -1,10 +1,10 @@
-"""How soon `GET /health` answers while people ask for much, and what a full history takes.
+"""Measure `GET /health` latency under heavy control queries, and history query time.
 
     python -m loadtests.speed.control_latency [--phones 100000] [--seconds 10] [--pages 20]
 
-One asks for all phones again and again, one scrapes metrics twice a second, and 20 look at the page
-of a phone every two seconds. Exit status 1: `/health` took longer than 100 ms, or the history of a
-phone longer than 50 ms.
+One client repeatedly dumps all bindings, one scrapes the metrics twice per second, and 20 load a
+phone's status page every two seconds. The exit status is 1 if `/health` takes over 100 ms or a
+phone's history over 50 ms.
 """
 
 from __future__ import annotations
@@ -30,13 +30,13 @@ from workers.tables.runtime_dir import HISTORY
 BAR_MS: Final = 100.0
 HISTORY_BAR_MS: Final = 50.0
 HISTORY_BYTES: Final = 64 << 20
-EVENTS: Final = 450_000  # more than fit
+EVENTS: Final = 450_000  # more than the history can hold
 ASKED: Final = 20
 DUMP: Final = json.dumps({"jsonrpc": "2.0", "id": 1, "method": "ul_dump"})
 
 
 def asked(port: int, method: str, path: str, body: str | None = None) -> tuple[float, int]:
-    """Milliseconds until an answer was there, and its size."""
+    """Make an HTTP request and return its duration in milliseconds and the body size."""
     began = time.perf_counter()
     client = http.client.HTTPConnection("127.0.0.1", port, timeout=60)
     client.request(method, path, body)
@@ -45,7 +45,7 @@ def asked(port: int, method: str, path: str, body: str | None = None) -> tuple[f
 
 
 def fill(path: Path, phones: int) -> None:
-    """A history in which everybody has called."""
+    """Create a full history file with calls from every phone."""
     history = History.create(str(path), HISTORY_BYTES)
     now = time.time_ns() // 1_000_000 - EVENTS
     for number in range(EVENTS):
@@ -57,7 +57,7 @@ def fill(path: Path, phones: int) -> None:
 
 
 def run(args: argparse.Namespace, folder: Path) -> tuple[Report, bool]:
-    """Register the phones, then ask."""
+    """Register the phones, run the queries, and return the report and whether it passed."""
     metrics, control = free_port(), free_port()
     settings = (
         f'[metrics]\nlisten = "127.0.0.1:{metrics}"\n[control]\nhttp = "127.0.0.1:{control}"\n'

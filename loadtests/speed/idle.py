@@ -1,9 +1,9 @@
-"""What a server takes of a processor while nothing happens.
+"""Measure the CPU usage of an idle server.
 
     python -m loadtests.speed.idle [--seconds 60] [--alone]
 
-Two nodes of one cluster that track calls, or with --alone one by itself; the figure is that of the
-first, with the share of each of its processes. Exit status 1: more than 0.5 % of a processor.
+Runs a two-node cluster with dialog tracking, or a single node with --alone, and reports the first
+node's usage per process. The exit status is 1 if it exceeds 0.5 % of one CPU.
 """
 
 from __future__ import annotations
@@ -21,19 +21,19 @@ from loadtests.nodes.pair import make_pair
 from loadtests.nodes.servers import Server, Sipherd
 from loadtests.results.command import Report, measure, options
 
-BAR: Final = 0.5  # per cent of one processor
-SETTLED_S: Final = 10.0  # after the start: nodes have met, and what began with them is over
+BAR: Final = 0.5  # percent of one CPU
+SETTLED_S: Final = 10.0  # time for the nodes to connect and finish their startup work
 DIALOG: Final = "[dialog]\nenabled = true\n"
 
 
 def seconds_used(server: Server) -> Counter[str]:
-    """Processor time of each process, by its title."""
+    """Return the CPU time of each process by its title."""
     pids = processes.tree(server.pid)
     return Counter({processes.title(pid): processes.cpu_seconds_alone(pid) for pid in pids})
 
 
 def run(args: argparse.Namespace, folder: Path) -> tuple[Report, bool]:
-    """Start, wait, and see what that has cost."""
+    """Start the nodes, let them idle, and return the CPU usage and whether it passed."""
     nodes: tuple[Server, ...]
     if args.alone:
         nodes = (Sipherd(folder, settings=DIALOG),)

@@ -1,9 +1,9 @@
-"""Instructions per operation, counted by valgrind: a ruler that a busy machine cannot bend.
+"""Count instructions per operation with Valgrind, independently of machine load.
 
-One worker's turns run with sockets on 127.0.0.1 and the shipped policy, and for TCP and TLS those
-of a streams process as well. Counted is what they execute, without the kernel and the phones. Where
-things lie in memory decides which names collide in the interpreter's cache of attributes, up to
-1.4 %, so the lowest of some runs counts. Valgrind is Debian's package of that name.
+One worker's event loop runs with sockets on 127.0.0.1 and the default policy, plus a streams
+process for TCP and TLS. The kernel and the phones are not counted. Memory layout affects collisions
+in the interpreter's attribute cache by up to 1.4 %, so the lowest of several runs is used. Requires
+Debian's valgrind package.
 """
 
 from __future__ import annotations
@@ -23,11 +23,11 @@ from loadtests.nodes.counted_worker import MAKES
 from loadtests.results.command import options
 
 OPERATIONS = ("options", "register", "restarted", "digest", "call", "tracked", *MAKES)
-HIDDEN = ("hidden", "between")  # calls in which either side sees the server alone
-SMALL = ("call@8", "call@2")  # fewer at a time, as a server that is not busy has them
+HIDDEN = ("hidden", "between")  # calls with topology hiding and in B2BUA mode
+SMALL = ("call@8", "call@2")  # smaller batches, as on a lightly loaded server
 BY_STREAMS = ("tcp-refresh", "tls-refresh", "tcp-call", "tls-call", "tls-connect")
-WAVE = 32  # operations at a time, unless their name says another number
-WAVES = 6  # that are counted
+WAVE = 32  # operations per batch, unless the name has an @ suffix
+WAVES = 6  # counted batches
 VALGRIND = (
     *("valgrind", "--tool=callgrind", "--instr-atstart=no", "--collect-atstart=no"),
     *("--compress-strings=no", "--compress-pos=no"),
@@ -39,7 +39,7 @@ Costs = collections.Counter[Function]
 def profiled(
     operations: Sequence[str], waves: int, folder: Path, padding: int = 0
 ) -> dict[str, Path]:
-    """The profile of each operation in one run."""
+    """Run Valgrind once and return the profile file of each operation."""
     command = [*VALGRIND, f"--callgrind-out-file={folder}/%p", sys.executable]
     words = ["-m", "loadtests.nodes.counted_streams", str(WAVE), str(waves), *operations]
     ended = subprocess.run(
@@ -56,19 +56,19 @@ def profiled(
 
 
 def measured(operations: Sequence[str], runs: int, folder: Path) -> dict[str, Path]:
-    """The profile of each operation in the cheapest of some runs."""
+    """Return the profile with the lowest count for each operation over several runs."""
     found = [profiled(operations, WAVES, folder, 1_000 * run) for run in range(runs)]
     return {each: min((run[each] for run in found), key=per_operation) for each in operations}
 
 
 def per_operation(profile: Path, waves: int = WAVES) -> int:
-    """Instructions of one operation."""
+    """Return the number of instructions per operation in a profile."""
     total = re.findall(r"^summary: (\d+)", profile.read_text(), re.MULTILINE)[0]
     return int(total) // WAVE // waves
 
 
 def lines_of(profile: Path) -> Iterator[tuple[Function, int]]:
-    """The cost of each line by its function; what a call costs belongs to the called one."""
+    """Yield each line's cost with its function, excluding the cost of calls."""
     here: Function = ("", "")
     is_call = False
     for text in profile.open():
@@ -87,7 +87,7 @@ def lines_of(profile: Path) -> Iterator[tuple[Function, int]]:
 
 
 def costs_of(profile: Path) -> Costs:
-    """What each function costs by itself, for one operation."""
+    """Return each function's self cost per operation."""
     costs: Costs = collections.Counter()
     for function, cost in lines_of(profile):
         costs[function] += cost
@@ -95,7 +95,7 @@ def costs_of(profile: Path) -> Costs:
 
 
 def grouped(costs: Costs, label: Callable[[Function], str]) -> collections.Counter[str]:
-    """Costs by label."""
+    """Sum the costs by label."""
     found: collections.Counter[str] = collections.Counter()
     for function, cost in costs.items():
         found[label(function)] += cost

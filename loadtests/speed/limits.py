@@ -1,10 +1,10 @@
-"""Offered against admitted, for each algorithm at 1, 2 and 10 times its limit, over real processes.
+"""Offered versus admitted load of each rate limit algorithm at 1, 2 and 10 times its limit.
 
     python -m loadtests.speed.limits [--workers 4] [--seconds 4] [--limit 200]
 
-Prints a line for each: what was offered and admitted, the most in any window or interval, and the
-cost of one check. FEEDBACK is given a machine whose load is what it admits; NETWORK one whose queue
-grows with what is offered.
+Uses real processes. Prints the offered and admitted counts, the peak in any interval, and the cost
+of one check. For FEEDBACK the simulated CPU load follows the admitted rate; for NETWORK the
+simulated queue grows with the offered rate.
 """
 
 from __future__ import annotations
@@ -34,12 +34,12 @@ CHECKS = 200_000
 
 
 def now_ms() -> int:
-    """The clock of pipes."""
+    """Return the monotonic time in milliseconds, as the rate limiter uses it."""
     return time.monotonic_ns() // 1_000_000
 
 
 def offer(pipes: Pipes, algorithm: int, limit: int, rate: float, until: int, log: Path) -> None:
-    """One process: `rate` checks a millisecond, evenly; the moments of those admitted."""
+    """Make `rate` checks per millisecond and write the times of the admitted ones to `log`."""
     admitted = bytearray()
     begin, sent = now_ms(), 0
     while (now := now_ms()) < until:
@@ -53,7 +53,7 @@ def offer(pipes: Pipes, algorithm: int, limit: int, rate: float, until: int, log
 
 
 def surroundings(pipes: Pipes, times: int, until: int) -> None:
-    """What the timekeeper would say, five times a second."""
+    """Feed the rate limiter load samples five times per second, as the timekeeper does."""
     course = Course()
     while (now := now_ms()) < until:
         admitted = sum(pipe.counter for pipe in pipe_view.listing(pipes, now))
@@ -65,7 +65,7 @@ def surroundings(pipes: Pipes, times: int, until: int) -> None:
 
 
 def run(algorithm: int, times: int, arguments: argparse.Namespace, folder: Path) -> bool:
-    """Print one line of the table; whether the limit has held in every interval."""
+    """Print one row of the table and return True if the limit held in every interval."""
     pipes = Pipes.create(None, 16, TIMING, seed=7)
     limit = {algorithms.NETWORK: 5_000, algorithms.FEEDBACK: 10}.get(algorithm, arguments.limit)
     until = now_ms() + arguments.seconds * 1_000
@@ -92,7 +92,7 @@ def run(algorithm: int, times: int, arguments: argparse.Namespace, folder: Path)
 
 
 def cost(algorithm: int) -> str:
-    """Nanoseconds of one check that admits, and of one that refuses."""
+    """Describe the cost in nanoseconds of an admitting and of a rejecting check."""
     pipes = Pipes.create(None, 16, TIMING, seed=7)
     figures = []
     for limit in (2**31 - 1, 0):
@@ -106,7 +106,7 @@ def cost(algorithm: int) -> str:
 
 
 def cost_of_guard() -> str:
-    """Nanoseconds of counting one datagram of one source, of many, and of a banned one."""
+    """Describe the flood guard's cost per datagram for one, many and banned sources."""
     sources = Sources.create(None, 65_536, unit=2_000, density=2**31, seed=7)
     first, figures = source_of("10.0.0.1"), []
     for spread, banned in ((1, False), (10_000, False), (1, True)):
@@ -122,7 +122,7 @@ def cost_of_guard() -> str:
 
 
 def main() -> int:
-    """Print the tables; 1 when a limit has not held."""
+    """Print the tables and return 1 if a limit was exceeded."""
     parser = options(__doc__, workers=4, seconds=4, limit=(200, "per second"))
     arguments = parser.parse_args()
     with tempfile.TemporaryDirectory() as folder:

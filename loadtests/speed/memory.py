@@ -1,11 +1,12 @@
-"""Bytes of memory per registered telephone.
+"""Measure the memory used per registered phone.
 
     python -m loadtests.speed.memory [--phones 100000] [--server sipherd|kamailio]
 
-Proportional set size of the whole process tree, in which every shared page counts once, before and
-after the telephones register, once without and once with a +sip.instance of 57 characters in the
-Contact. The size of the table's file is given too: what the table may grow to when it is full.
-Exit status 1: more than 600 bytes for the plain telephone.
+Compares the proportional set size of the whole process tree (shared pages count once) before and
+after registration, without and with a 57-character +sip.instance in the Contact. Also reports the
+size of the table file, which is the size of a full table.
+
+Exit status: 1 if a phone without +sip.instance takes more than 600 bytes.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ BAR = 600.0
 
 
 def measure(args: argparse.Namespace, folder: Path, *extra: str) -> dict[str, Any]:
-    """Registers the telephones on a fresh server, and reads its memory before and after."""
+    """Register the phones on a new server and return its memory before and after."""
     folder.mkdir()
     server: Server
     if args.server == "kamailio":
@@ -35,7 +36,8 @@ def measure(args: argparse.Namespace, folder: Path, *extra: str) -> dict[str, An
     else:
         server = Sipherd(folder, capacity=args.phones)
     with server:
-        generate(server, "options", "-d", 1.0, "-w", 128)  # what serving costs anyway is no phone's
+        # warm up, to exclude the fixed cost of serving
+        generate(server, "options", "-d", 1.0, "-w", 128)
         before = processes.pss_bytes(server.pid)
         generate(server, "fill", "-u", args.phones, "-w", 256, *extra)
         time.sleep(6)  # Kamailio keeps a finished transaction for 5 s

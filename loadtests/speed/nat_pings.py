@@ -1,8 +1,8 @@
-"""What it costs to keep phones behind a NAT reachable, and whether a takeover sends a burst.
+"""Measure the CPU cost of NAT keepalives, and check that a worker restart causes no burst.
 
-All phones stand behind one address and answer after 10 to 60 ms, each in its own time. The cost is
-the server's processor time while it pings less that of the same server with `[nat] ping = 0`. In
-between a worker is killed: its successor must go on where it was, and ping nobody twice.
+All phones are behind one address and respond after a random 10 to 60 ms. The cost is the server's
+CPU time with pings minus its CPU time with `[nat] ping = 0`. In between, a worker is killed. Its
+replacement must continue the schedule and not ping any phone twice.
 """
 
 from __future__ import annotations
@@ -27,29 +27,30 @@ from loadtests.nodes.servers import Sipherd
 from loadtests.phones.wire import register
 from loadtests.results.command import options
 
-COST_BAR = 5.0  # per cent of one core
-BURST_BAR = 1.5  # times the usual number of pings in a second
-WAY_S = (0.01, 0.06)  # there and back
-UNANSWERED = 200  # REGISTERs at a time
+COST_BAR = 5.0  # percent of one core
+BURST_BAR = 1.5  # multiple of the normal pings per second
+WAY_S = (0.01, 0.06)  # round-trip time range
+UNANSWERED = 200  # REGISTERs in flight
 COPIED = re.compile(rb"^(?:Via|From|To|Call-ID|CSeq):.*\r\n", re.MULTILINE)
 
 
 class Phones:
-    """Everybody behind the NAT."""
+    """All phones behind the NAT, sharing one socket."""
 
     def __init__(self, server: Sipherd) -> None:
         self.socket = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
         self.socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4 << 20)
         self.socket.connect((server.host, server.port))
         self.socket.setblocking(False)
-        self.selector = selectors.SelectSelector()  # to the microsecond: epoll would gather answers
+        # microsecond timeouts; epoll would batch the responses
+        self.selector = selectors.SelectSelector()
         self.selector.register(self.socket, selectors.EVENT_READ)
         self.registered = 0
         self.pings: Counter[int] = Counter()  # by second
-        self.answers: list[tuple[float, bytes]] = []  # a heap: when to send which
+        self.answers: list[tuple[float, bytes]] = []  # heap of (send time, response)
 
     def register(self, phones: int) -> None:
-        """Register them all, each with the address that it has inside."""
+        """Register all phones, each with its private address in Contact."""
         port = self.socket.getsockname()[1]
         for number in range(phones):
             inside = b"192.168.%d.%d:5060" % (number >> 8 & 0xFF, number & 0xFF)
@@ -60,13 +61,13 @@ class Phones:
         self.answer_until(lambda: self.registered >= phones, 30)
 
     def answer_until(self, ended: Callable[[], bool], seconds: float) -> None:
-        """Answer pings until something is so, or time is over."""
+        """Respond to pings until `ended()` is true or `seconds` have passed."""
         deadline = time.monotonic() + seconds
         while not ended() and time.monotonic() < deadline:
             self.answer(0.05)
 
     def answer(self, seconds: float) -> None:
-        """Read what there is, or wait a moment for it, and answer what is due."""
+        """Send the responses that are due, then read new messages, waiting up to `seconds`."""
         now = time.monotonic()
         while self.answers and self.answers[0][0] <= now:
             self.socket.send(heapq.heappop(self.answers)[1])
@@ -84,14 +85,14 @@ class Phones:
                 self.registered += 1
 
     def received(self) -> Iterator[bytes]:
-        """What waits in the socket."""
+        """Yield the datagrams waiting in the socket."""
         with suppress(BlockingIOError):
             while True:
                 yield self.socket.recv(4_096)
 
 
 def cost(server: Sipherd, phones: Phones, seconds: float) -> float:
-    """Per cent of one core that the server takes, in the cheapest third: others disturb it."""
+    """Return the server's usage in percent of a core, the lowest of three intervals."""
     found = []
     for _ in range(3):
         before, begun = processes.cpu_seconds(server.pid), time.monotonic()
@@ -102,17 +103,18 @@ def cost(server: Sipherd, phones: Phones, seconds: float) -> float:
 
 
 def per_second(phones: Phones, begin: int, end: int) -> list[int]:
-    """How many pings came in each whole second."""
+    """Return the number of pings received in each whole second."""
     return [phones.pings[second] for second in range(begin, end)]
 
 
 def run(phones_wanted: int, interval: int, folder: Path) -> dict[str, object]:
-    """Measure a server of our own."""
+    """Run the benchmark on a new server and return the report."""
     settings = f"[nat]\nping = {interval}\n"
     with Sipherd(folder, capacity=phones_wanted * 5 // 4, settings=settings) as server:
         phones = Phones(server)
         phones.register(phones_wanted)
-        phones.answer_until(lambda: False, interval + 1)  # who has just spoken is not pinged
+        # a phone that has just sent something is not pinged
+        phones.answer_until(lambda: False, interval + 1)
         begin = int(time.monotonic()) + 1
         busy = cost(server, phones, interval + 2)
         usual = per_second(phones, begin, begin + interval)

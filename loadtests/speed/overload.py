@@ -1,16 +1,17 @@
-"""More than the server can do: what it gets done, how fast, and for whom.
+"""Overload test: goodput, latency and prioritisation above the server's capacity.
 
     python -m loadtests.speed.overload [--seconds 120] [--factor 2] [--policy-us N] [--untimed]
 
-The server has one half of the processors, the generator the other. First its capacity is measured
-in a closed loop of refreshes and, one in five, calls; then `factor` times as much is offered in an
-open loop, whatever the server does, with calls that are hung up after two seconds; then half of the
-capacity for ten seconds. Goodput counts what was done by what it costs: a call as many times a
-refresh as it was measured to take. `--policy-us` makes the policy burn so much time for each new
-request, as one that does something would; `--untimed` asks only for what no clock decides, at a
-`--rate` that is surely too much, and measures nothing; it offers that again until more than
-`--least` calls have been hung up and phones refreshed.
-Exit status 1: a bar is not met.
+The server gets half of the CPUs and the generator the other half. First the capacity is measured in
+a closed loop of refreshes and calls (one in five). Then `factor` times that load is offered in an
+open loop, with calls that last two seconds, followed by half the capacity for ten seconds. Goodput
+weights a call by its measured cost relative to a refresh.
+
+`--policy-us` makes the policy burn that much CPU time per new request. `--untimed` checks only what
+does not depend on timing and measures nothing: it offers a `--rate` that is certainly too high
+until more than `--least` calls and refreshes have completed.
+
+Exit status: 1 if a threshold is missed.
 """
 
 from __future__ import annotations
@@ -35,14 +36,14 @@ from loadtests.results.command import options
 USERS: Final = 1_000
 CALL_EVERY: Final = 5
 HOLD_S: Final = 2
-WINDOW: Final = 128  # operations at a time: enough to be busy, too few for a standing queue
-PATIENT: Final = 16  # the same with a slow policy
+WINDOW: Final = 128  # operations in flight: enough to saturate, too few for a standing queue
+PATIENT: Final = 16  # window with a slow policy
 GOODPUT: Final = 0.9
 P99_MS: Final = 100.0
 CALM_S: Final = 5.0
 GROWTH_BYTES: Final = 32 << 20
 SAMPLE_S: Final = 1.0
-OFFERS: Final = 20  # untimed, at most
+OFFERS: Final = 20  # maximum number of untimed runs
 SUMMED: Final = (
     "calls",
     "calls_refused",
@@ -66,7 +67,7 @@ async def on_request(request):
 
 
 def halves() -> tuple[set[int], set[int]]:
-    """Processors for the server and for the generator; the same ones if there is only one."""
+    """Split the CPUs between server and generator; a single CPU is shared."""
     every = sorted(os.sched_getaffinity(0))
     middle = len(every) // 2
     return (set(every[:middle]), set(every[middle:])) if middle else (set(every), set(every))
@@ -74,7 +75,7 @@ def halves() -> tuple[set[int], set[int]]:
 
 @contextmanager
 def on(processors: set[int]) -> Iterator[None]:
-    """What is started meanwhile runs there."""
+    """Pin the processes started in this context to the given CPUs."""
     before = os.sched_getaffinity(0)
     os.sched_setaffinity(0, processors)
     try:
@@ -85,14 +86,14 @@ def on(processors: set[int]) -> Iterator[None]:
 
 @dataclass
 class Memory:
-    """The workers' own memory, once a second."""
+    """Samples the workers' anonymous memory once per second."""
 
     server: Sipherd
     samples: list[int] = field(default_factory=list)
     _over: threading.Event = field(default_factory=threading.Event)
 
     def watch(self) -> None:
-        """Until it is over."""
+        """Take samples until the context exits."""
         while not self._over.wait(SAMPLE_S):
             pids = self.server.workers_alive()
             self.samples.append(sum(map(processes.private_bytes, pids)))
@@ -108,13 +109,13 @@ class Memory:
 
     @property
     def growth(self) -> int:
-        """From the end of the first quarter to the most of the last one."""
+        """The growth from the end of the first quarter to the peak of the last quarter."""
         quarter = max(1, len(self.samples) // 4)
         return max(self.samples[-quarter:]) - self.samples[quarter - 1] if self.samples else 0
 
 
 def server_for(folder: Path, policy_us: int) -> Sipherd:
-    """A server, with a policy that takes its time if it is to."""
+    """Create a server whose policy burns `policy_us` of CPU time per request, if set."""
     settings = ""
     if policy_us:
         script = folder / "burn.py"
@@ -125,9 +126,9 @@ def server_for(folder: Path, policy_us: int) -> Sipherd:
 
 
 def capacity_of(server: Server, window: int, seconds: float) -> dict[str, float]:
-    """What it does of the mix when it is never idle, and what one of each kind costs."""
+    """Measure the saturated throughput of the mix and the cost of a call in refreshes."""
     mix: tuple[object, ...] = ("-u", USERS, "-w", window, "-c", CALL_EVERY)
-    generate(server, "mix", *mix, "-d", 1, strict=False)  # caches, branch predictors
+    generate(server, "mix", *mix, "-d", 1, strict=False)  # warm up caches and branch predictors
     done = generate(server, "mix", *mix, "-d", seconds, strict=False)
     refresh = generate(server, "refresh", "-u", USERS, "-w", window, "-d", 2, strict=False)
     call = generate(server, "call", "-u", USERS, "-w", window // 2, "-d", 2, strict=False)
@@ -140,7 +141,7 @@ def capacity_of(server: Server, window: int, seconds: float) -> dict[str, float]
 
 
 def bars(found: dict[str, Any], untimed: bool) -> dict[str, bool]:
-    """What has to hold."""
+    """Return each pass criterion and whether it was met."""
     shed = found["shed"]
     always = {
         "everything within calls was served": found["byes"] == found["byes_answered"] > 0,
@@ -151,7 +152,8 @@ def bars(found: dict[str, Any], untimed: bool) -> dict[str, bool]:
     if untimed:
         return always
     return always | {
-        "nothing was lost in queues": found["receive_drops"] == 0,  # by who had no processor
+        # timed only: a starved process drops packets
+        "nothing was lost in queues": found["receive_drops"] == 0,
         f"goodput is {GOODPUT:.0%} of capacity": found["goodput"] >= GOODPUT,
         f"p99 of what was admitted is {P99_MS:.0f} ms": max(
             found["setup_p99_ms"], found["refresh_p99_ms"]
@@ -166,14 +168,14 @@ def bars(found: dict[str, Any], untimed: bool) -> dict[str, bool]:
 def offer(
     server: Server, window: int, rate: float, seconds: float, *more: object
 ) -> dict[str, Any]:
-    """The mix in an open loop."""
+    """Offer the mix at a fixed rate in an open loop and return the generator's result."""
     mix: tuple[object, ...] = ("-u", USERS, "-w", window, "-c", CALL_EVERY, "-H", HOLD_S)
     load = (*mix, "-r", round(rate), "-d", seconds, *more)
     return generate(server, "mix", *load, timeout=seconds + 180, strict=False)
 
 
 def offer_enough(server: Server, window: int, args: argparse.Namespace) -> dict[str, Any]:
-    """The mix, as often as a slow machine needs it to get something done; the counts of all."""
+    """Repeat the load until enough operations have completed, and return the summed counts."""
     found = dict.fromkeys(SUMMED, 0)
     for _ in range(OFFERS):
         last = offer(server, window, args.rate, args.seconds)
@@ -186,21 +188,21 @@ def offer_enough(server: Server, window: int, args: argparse.Namespace) -> dict[
 def measure(
     server: Sipherd, window: int, args: argparse.Namespace, memory: Memory
 ) -> dict[str, Any]:
-    """Capacity, overload, calm."""
+    """Measure the capacity, then run the overload and recovery phases."""
     capacity = capacity_of(server, window, min(args.seconds / 4, 5))
     rate = args.rate or args.factor * capacity["operations"]
     print(f"capacity {capacity}, offering {rate:.0f}/s", file=sys.stderr, flush=True)
     memory.samples.clear()
     half = round(capacity["operations"] / 2)
     found = offer(server, window, rate, args.seconds, "-A", half)
-    # What the ten seconds at half of the capacity have done is not counted.
+    # Exclude the work done in the ten seconds at half capacity.
     calm = 10 * capacity["work"] / 2
     work = (found["refreshes"] + capacity["weight"] * found["calls"] - calm) / args.seconds
     return found | {"capacity": capacity, "goodput": work / capacity["work"]}
 
 
 def run(args: argparse.Namespace, folder: Path) -> dict[str, Any]:
-    """A server, and more than it can do."""
+    """Start a server, overload it, and return the results."""
     theirs, ours = halves()
     window = PATIENT if args.policy_us else WINDOW
     with on(theirs):

@@ -1,9 +1,10 @@
-"""What the default policy costs per message: the same decisions with the script and without it.
+"""Measure the per-message cost of the default policy script.
 
     python -m loadtests.speed.policy_cost
 
-One core without sockets takes the same requests twice: once with conf/routing.py, once with what
-the script ends with and nothing else: no question, no coroutine. The difference is the policy's.
+A proxy core without sockets handles the same requests twice: once with conf/routing.py, and once
+with only the script's final action, without checks or a coroutine. The difference is the cost of
+the policy.
 """
 
 from __future__ import annotations
@@ -25,12 +26,12 @@ ROUNDS = 15
 SCRIPT = Path(__file__).resolve().parents[2] / "conf" / "routing.py"
 
 
-#: In the place of a coroutine that has come to its end; going on with it runs no Python.
+# Substitute for a finished coroutine; resuming it runs no Python code.
 DONE = iter(())
 
 
 class Bare:
-    """What is left when the policy is taken away: the call that it ends with."""
+    """A worker that handles one kind of request, with the policy or with only its final action."""
 
     KINDS = ("OPTIONS", "REGISTER", "INVITE")
 
@@ -42,7 +43,7 @@ class Bare:
         self.bob = Telephone("bob", address("192.0.2.2:5060"))
 
     def decide(self, request):  # type: ignore[no-untyped-def]
-        """The end of what conf/routing.py does with such a request, and nothing before it."""
+        """Perform only the final action that conf/routing.py takes for this request."""
         method = request.method
         if method == "OPTIONS":
             request.reply(200)
@@ -54,7 +55,7 @@ class Bare:
         return DONE
 
     def request(self) -> bytes:
-        """One request of the kind."""
+        """Build one request of the benchmarked method."""
         if self.kind == "OPTIONS":
             return self.phone.request("OPTIONS", "sip:example.com")
         if self.kind == "REGISTER":
@@ -62,8 +63,9 @@ class Bare:
         return self.phone.request("INVITE", "sip:bob@example.com")
 
     def microseconds(self) -> float:
-        """Per message, of one round."""
-        self.world.deliver(self.bob.register(), self.bob.at)  # time passes between rounds
+        """Run one round and return the CPU microseconds per message."""
+        # re-register, because time passes between rounds
+        self.world.deliver(self.bob.register(), self.bob.at)
         data = [self.request() for _ in range(MESSAGES)]
         receive, source = self.world.core.receive, self.phone.at
         began = time.process_time()
@@ -76,7 +78,7 @@ class Bare:
 
 
 def cost(kind: str) -> tuple[float, float]:
-    """Microseconds per message, without the policy and with it: the best of many rounds."""
+    """Return the best microseconds per message without and with the policy."""
     with tempfile.TemporaryDirectory() as folder:
         pair = []
         for with_policy in (False, True):
@@ -93,7 +95,7 @@ def cost(kind: str) -> tuple[float, float]:
 
 
 def main() -> int:
-    """Print a line for each kind of request; 1 when the policy costs more than it may."""
+    """Print a line per method and return 1 if the policy exceeds its budget."""
     options(__doc__).parse_args()
     worst = 0.0
     print(f"{'request':10} {'without':>9} {'with':>9} {'policy':>9}   µs per message")

@@ -1,9 +1,9 @@
-"""A cap of N under ten times N attempts at once, many times over; and what joining a profile costs.
+"""Check a profile limit of N under 10*N concurrent attempts, and measure profile costs.
 
     python -m loadtests.speed.profiles [--workers 4] [--rounds 1000] [--cap 10]
 
-Without a server, over real processes that all run into the same profile at the same moment. Prints
-how many rounds admitted exactly N, and the nanoseconds of a step in profiles of 10 to 20 000 calls.
+No server is used: real processes join the same profile at the same time. Prints how many rounds
+admitted exactly N, and the nanoseconds per operation for profiles of 10 to 20,000 calls.
 """
 
 from __future__ import annotations
@@ -22,12 +22,12 @@ NOW = 1
 
 
 def did(number: int) -> bytes:
-    """An id of a dialog."""
+    """Return a dialog ID for a number."""
     return number.to_bytes(8, "little") + bytes(8)
 
 
 def attempt(table: ProfileTable, which: int, rounds: int, each: int, cap: int) -> int:
-    """One process: `each` attempts in every round; how often it met a lock held for too long."""
+    """Make `each` join attempts per round and return the number of lock timeouts."""
     late = 0
     for round_ in range(rounds):
         key = b"trunk\0%d" % round_
@@ -43,7 +43,7 @@ def attempt(table: ProfileTable, which: int, rounds: int, each: int, cap: int) -
 
 
 def race(workers: int, rounds: int, cap: int) -> bool:
-    """Whether every round admitted exactly `cap`."""
+    """Race the processes and return True if every round admitted exactly `cap`."""
     table = ProfileTable.create(None, 2 * rounds, 4 * rounds * cap)
     each = 10 * cap // workers
     children = []
@@ -61,7 +61,7 @@ def race(workers: int, rounds: int, cap: int) -> bool:
 
 
 def cost(size: int) -> str:
-    """Nanoseconds of one join, one leave and one question in a profile without value."""
+    """Describe the nanoseconds per join, size query and leave in a profile without a value."""
     table = ProfileTable.create(None, 64, 4 * size)
     for number in range(size):
         table.join(b"all\0", did(number), 1, 0, NOW)
@@ -84,7 +84,7 @@ def cost(size: int) -> str:
 
 
 def main() -> int:
-    """Both; 1 if a round admitted another number."""
+    """Run the cost benchmark and the race; return 1 if a round admitted the wrong number."""
     parser = options(__doc__, workers=4, rounds=1_000, cap=10)
     arguments = parser.parse_args()
     for size in SIZES:

@@ -1,9 +1,9 @@
-"""How soon users who are written into one node's database are in the other's, and what that costs.
+"""Measure the latency and cost of replicating subscribers between two nodes' databases.
 
     python -m loadtests.speed.provisioning [--users 100000] [--changes 10]
 
-Two nodes with an SQLite file each. All users are written at once, then one after the other gets a
-new password. Exit status 1: the databases differ in the end.
+Each node has its own SQLite file. All users are inserted at once, and then some passwords are
+changed one at a time. The exit status is 1 if the databases differ at the end.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ USERS: Final = "SELECT username, ha1 FROM subscriber ORDER BY username"
 
 
 def sql(file: Path, statement: str, *rows: tuple[str, ...]) -> list[tuple[str, ...]]:
-    """What a statement gives, for each row if there are any."""
+    """Run a statement and return its rows; with `rows`, run it once for each of them."""
     with closing(sqlite3.connect(file, timeout=60)) as database, database:
         if rows:
             database.executemany(statement, rows)
@@ -39,12 +39,12 @@ def sql(file: Path, statement: str, *rows: tuple[str, ...]) -> list[tuple[str, .
 
 
 def storage_of(node: ClusterNode) -> int:
-    """Its storage process."""
+    """Return the PID of a node's storage process."""
     return processes.by_role(node.pid)["storage"][0]
 
 
 def run(args: argparse.Namespace, folder: Path) -> tuple[Report, bool]:
-    """Write at the first node, and look at the second."""
+    """Write to the first node's database and time the changes at the second."""
     one, other = (folder / f"{n}.db" for n in (1, 2))
     for file in (one, other):
         create(f"sqlite:///{file}")

@@ -1,12 +1,14 @@
-"""Phones asleep are called while their push service takes five seconds: others notice nothing.
+"""Check that calls waiting for a slow push notification service do not delay others.
 
     python -m loadtests.speed.push_calls [--phones 20000] [--rate 200] [--seconds 10] [--answer-s 5]
 
-Apps that are awake are called first, for a third of the time, to compare with. Then those that
-sleep: a push reaches its app when the service answers, and one app in ten is switched off.
-Ordinary calls run beside both. Exit status 1: a call came to a wrong end, a push was refused, an
-ordinary call had to repeat anything or took longer than 100 ms (p99), or workers or `lookups` took
-more than 32 kB for each call and push that was under way.
+As a baseline, connected apps are called first, for a third of the time. Then suspended apps are
+called: each gets its push when the service responds, and one in ten is switched off. Ordinary calls
+run during both phases.
+
+The exit status is 1 if a call ends wrongly, a push is rejected, an ordinary call needs a
+retransmission or over 100 ms (p99), or the workers or `lookups` use over 32 kB per pending call and
+push.
 """
 
 from __future__ import annotations
@@ -42,19 +44,19 @@ BAR_MS: Final = 100.0
 BAR_KB: Final = 32
 ORDINARY: Final = ("call", "-u", 100, "-r", 100)
 AWAKE: Final = 100
-LINES: Final = 8  # on each side: asyncio reads one datagram of a socket at a turn
-WINDOW: Final = 100  # REGISTERs at the same time
+LINES: Final = 8  # sockets per side; asyncio reads one datagram per socket and iteration
+WINDOW: Final = 100  # REGISTERs in flight
 ROLES: Final = ("udp worker", "lookups")
 COUNTED: Final = ("pushes_sent", "pushes_refused", "phones_woken", "phones_too_late")
 
 
 def register(at: Addressed, user: str, way: str) -> str:
-    """The REGISTER of an app that can be woken."""
+    """Build the REGISTER of an app, with push notification parameters."""
     return register_by(at, user, way, 1, f";pn-provider=fcm;pn-param=example;pn-prid={user}")
 
 
 def put_to_sleep(server: Sipherd, port: int, users: list[str]) -> None:
-    """All register by one connection, which is then closed."""
+    """Register all apps over one TCP connection and then close it."""
     site = StreamTelephone(port, None)
     for first in range(0, len(users), WINDOW):
         some = users[first : first + WINDOW]
@@ -67,7 +69,7 @@ def put_to_sleep(server: Sipherd, port: int, users: list[str]) -> None:
 
 
 class Apps:
-    """Those who are called, those who call them, and the service that wakes them."""
+    """The called apps, their callers and the push notification service."""
 
     def __init__(self, server: Sipherd, args: argparse.Namespace) -> None:
         self.server, self.args = server, args
@@ -77,7 +79,7 @@ class Apps:
         self.waking: set[asyncio.Task[None]] = set()
 
     async def play(self, port: int, sleepers: list[str]) -> dict[str, Report]:
-        """Call both kinds; what was measured meanwhile."""
+        """Call connected and then suspended apps, and return the results of both phases."""
         address = (self.server.host, self.server.port)
         self.callers = [await Line.open(address) for _ in range(LINES)]
         self.lines = [await Line.open(address) for _ in range(LINES)]
@@ -95,12 +97,12 @@ class Apps:
             "awake": await self.call(awake, seconds / 3),
             "asleep": await self.call(sleepers[:count], seconds),
         }
-        await asyncio.sleep(self.args.answer_s + 1)  # for the last that say that a call is over
+        await asyncio.sleep(self.args.answer_s + 1)  # wait for the last end-of-call pushes
         await runner.cleanup()
         return found
 
     async def push(self, question: web.Request) -> web.Response:
-        """The service: slow, and the app hears of it no sooner than we do."""
+        """Handle a push request slowly, and wake the app only when responding."""
         push = await question.json()
         self.under_way += 1
         self.most_under_way = max(self.under_way, self.most_under_way)
@@ -113,14 +115,14 @@ class Apps:
         return web.Response()
 
     async def wake(self, user: str) -> None:
-        """An app registers anew, by UDP."""
+        """Re-register an app over UDP."""
         line = self.chance.choice(self.lines)
         answer = await Inquiry(line, register(line, user, "UDP")).final()
         if answer is None or answer.status != 200:
             self.tally.failures.append(f"REGISTER {user}: {answer}")
 
     async def call(self, users: list[str], seconds: float) -> Report:
-        """Call each, `rate` a second, and ordinary phones for so long."""
+        """Call each user at `rate` per second, with ordinary calls in parallel for `seconds`."""
         cpu, memory = self.server.cpu_by_role(), memory_kb(self.server)
         beside = asyncio.create_task(
             asyncio.to_thread(generate, self.server, *ORDINARY, "-d", seconds, strict=False)
@@ -149,18 +151,18 @@ class Apps:
 
 
 def is_off(user: str) -> bool:
-    """Whether a push does not reach this app."""
+    """Return True if this app is switched off and ignores pushes."""
     return user.startswith("asleep") and user.endswith("0")
 
 
 def memory_kb(server: Sipherd) -> dict[str, int]:
-    """What the processes have of their own that have to do with pushes."""
+    """Return the anonymous memory in kB of the roles that handle pushes."""
     found = processes.by_role(server.pid)
     return {role: sum(map(processes.private_bytes, found[role])) // 1024 for role in ROLES}
 
 
 def perform(args: argparse.Namespace, folder: Path) -> tuple[dict[str, Any], bool]:
-    """The report, and whether nobody but the sleepers' callers had to wait."""
+    """Run the test and return the report and whether it passed."""
     build()
     service, port = free_port(), free_port()
     streams = {"tcp": [f"127.0.0.1:{port}"]}
@@ -169,7 +171,7 @@ def perform(args: argparse.Namespace, folder: Path) -> tuple[dict[str, Any], boo
     with Sipherd(folder, capacity=2 * args.phones, settings=settings, streams=streams) as server:
         put_to_sleep(server, port, sleepers)
         apps = Apps(server, args)
-        allow_descriptors()  # for the push service; the server has what the shell gave
+        allow_descriptors()  # for the push service; the server keeps the shell's limit
         report = asyncio.run(apps.play(service, sleepers))
         counted = server.statistics("sipherd:")
     asleep, ordinary = report["asleep"], report["asleep"]["ordinary"]

@@ -1,19 +1,19 @@
-"""What it costs to share registrations with a second node, and how soon that one has them.
+"""Measure the CPU cost and latency of replicating registrations to a second node.
 
     python -m loadtests.speed.replication [--users 10000] [--seconds 6] [--phones 100000]
         [--rounds 3]
 
-Two nodes with encrypted links on 127.0.0.1 and 127.0.0.2, and one alone, in the same run:
+Runs a standalone node and a pair with encrypted links on 127.0.0.1 and 127.0.0.2:
 
-* cost: processor time per REGISTER of the node alone, of the first node of the pair, and of the
-  second, in turns. Bars: first <= 1.25 x alone, second <= 0.6 x first.
-* lag: from the 200 at the first node to the first OPTIONS that the second forwards to the phone,
-  idle and beside half the load the pair can take. Bars: p50 <= 1 ms, p99 <= 10 ms; p99 <= 50 ms.
-* sync: phones to a second node that has just started and is empty, from its first answer until it
-  has all; then the digests are equal. And the first node's p99 while it gives all its phones to a
-  node that took no part so far. Bars: 1.5 s, twice the p99 without.
+* cost: CPU time per REGISTER of the standalone node and of each node of the pair, in turns. Limits:
+  first <= 1.25 x standalone, second <= 0.6 x first.
+* lag: from the 200 at the first node to the first OPTIONS that the second forwards to the phone.
+  Limits: p50 <= 1 ms and p99 <= 10 ms when idle; p99 <= 50 ms at half the pair's capacity.
+* sync: the time that a new, empty second node takes from its first response until it has all
+  phones; the digests must then be equal. Also the first node's p99 while it sends all phones to a
+  node that has just joined. Limits: 1.5 s, and twice the normal p99.
 
-Exit status 1: a bar was missed, or a phone was lost.
+Exit status: 1 if a limit is exceeded or a phone is lost.
 """
 
 from __future__ import annotations
@@ -36,12 +36,11 @@ from loadtests.phones.generating import build, generate, local_ports
 from loadtests.phones.phone import Phone
 from loadtests.results.command import options
 
-# -- How soon is a phone that one server has accepted reached through another? --------------------
+# -- Replication lag: how soon a phone registered at one server is reachable via another ----------
 #
-# For each of many fresh phones: REGISTER at the first, wait for the 200, then send OPTIONS for it
-# to the second every 200 microseconds until that one forwards it to the contact. The lag is from
-# the 200 to the arrival of the forwarded OPTIONS. It works on any two registrars that share
-# contacts.
+# For each new phone: REGISTER at the first server, wait for the 200, then send OPTIONS for it to
+# the second every 200 microseconds until one is forwarded to the contact. The lag is the time from
+# the 200 to that OPTIONS. This works with any two registrars that share contacts.
 
 
 STEP_S = 0.0002
@@ -50,7 +49,7 @@ Place = tuple[str, int]
 
 
 def lag_of(phone: Phone, server: Place, user: str) -> float:
-    """Seconds until this server knows a user who is there; -1 if it never does."""
+    """Return the seconds until `server` routes to a registered user, or -1 on timeout."""
     began, uri = time.monotonic(), f"sip:{user}@{DOMAIN}"
     called = f"OPTIONS sip:{user}@".encode()
     while time.monotonic() - began < LOST_S:
@@ -64,7 +63,7 @@ def lag_of(phone: Phone, server: Place, user: str) -> float:
 
 
 def measure_lag(first: Place, second: Place, count: int = 300) -> dict[str, Any]:
-    """Percentiles in milliseconds over `count` phones, and how many never came."""
+    """Return lag percentiles in ms over `count` phones, and the number never replicated."""
     run = f"{time.time_ns():x}"
     with Phone("probe", first) as phone:
         users = (f"lag{run}{number}" for number in range(count))
@@ -99,7 +98,7 @@ BARS = {
 
 
 def equal(first: ClusterNode, second: ClusterNode) -> bool:
-    """Whether both say that they are synced, and have the same digest."""
+    """Return True if both nodes report that they are synced and have the same digest."""
     one, other = first.status(), second.status()
     return bool(
         one.get("synced") and other.get("synced") and one.get("digest") == other.get("digest")
@@ -107,7 +106,7 @@ def equal(first: ClusterNode, second: ClusterNode) -> bool:
 
 
 def settle(first: ClusterNode, second: ClusterNode) -> None:
-    """Wait until the nodes hold the same."""
+    """Wait until both nodes have the same data."""
     if not wait_until(lambda: equal(first, second), PATIENCE_S):
         raise ServerFailed(f"the nodes do not agree: {first.status()} {second.status()}")
 
@@ -116,12 +115,12 @@ def settle(first: ClusterNode, second: ClusterNode) -> None:
 
 
 def refresh_cost(server: Server, args: argparse.Namespace) -> Found:
-    """One closed loop of REGISTERs."""
+    """Run one closed loop of REGISTERs and return the generator's result."""
     return generate(server, "refresh", "-u", args.users, "-d", args.seconds, "-w", WINDOW)
 
 
 def pair_cost(first: ClusterNode, second: ClusterNode, args: argparse.Namespace) -> Found:
-    """The same at the first node of a pair, with what the second spends on it."""
+    """Run the REGISTER load on the first node and add the second node's CPU cost."""
     roles, before = first.cpu_by_role(), processes.cpu_seconds(second.pid)
     found = refresh_cost(first, args)
     settle(first, second)
@@ -138,7 +137,7 @@ def pair_cost(first: ClusterNode, second: ClusterNode, args: argparse.Namespace)
 def cost(
     alone: Sipherd, first: ClusterNode, second: ClusterNode, args: argparse.Namespace
 ) -> Found:
-    """Alone and in the pair, in turns, so that both meet the same neighbours."""
+    """Measure the standalone node and the pair in turns, so that noise affects both alike."""
     rows = [(refresh_cost(alone, args), pair_cost(first, second, args)) for _ in range(args.rounds)]
     alone_us = statistics.median(row[0]["server_cpu_us"] for row in rows)
     first_us = statistics.median(row[1]["server_cpu_us"] for row in rows)
@@ -159,7 +158,7 @@ def cost(
 
 
 def busy_lag(first: ClusterNode, second: ClusterNode, rate: float, users: int) -> Found:
-    """The lag beside REGISTERs at `rate`."""
+    """Measure the lag while REGISTERs arrive at `rate` per second."""
     command = [str(build()), "refresh", "-t", f"{first.host}:{first.port}", "-p", str(first.pid)]
     command += ["-f", str(local_ports(first)), "-u", str(users), "-d", "20", "-r", str(rate)]
     with subprocess.Popen(command, stdout=subprocess.DEVNULL) as load:
@@ -173,13 +172,13 @@ def busy_lag(first: ClusterNode, second: ClusterNode, rate: float, users: int) -
 
 
 def donor_p99(first: ClusterNode, seconds: float, args: argparse.Namespace) -> float:
-    """The first node's p99 under a light load."""
+    """Return the first node's p99 latency under light load."""
     options = ("-u", 1_000, "-d", seconds, "-r", args.rate)
     return float(generate(first, "refresh", *options)["p99_ms"])
 
 
 def sync(first: ClusterNode, second: ClusterNode, args: argparse.Namespace) -> Found:
-    """Phones to a running node that has taken no part so far, under load; then to a new one."""
+    """Time a full sync to a newly enabled node under load, and then to an empty node."""
     second.ctl("clusterer_set_status", cluster_id=1, status=0)
     generate(first, "fill", "-u", args.phones, "-w", 256)
     quiet = donor_p99(first, 5, args)
@@ -209,14 +208,14 @@ def sync(first: ClusterNode, second: ClusterNode, args: argparse.Namespace) -> F
 
 
 def load(first: ClusterNode, seconds: float, args: argparse.Namespace) -> subprocess.Popen[str]:
-    """A light load on the first node, beside what follows."""
+    """Start a light background load on the first node."""
     command = [str(build()), "refresh", "-t", f"{first.host}:{first.port}", "-p", str(first.pid)]
     command += ["-f", str(local_ports(first)), "-u", "1000", "-d", str(seconds)]
     return subprocess.Popen([*command, "-r", str(args.rate)], stdout=subprocess.PIPE, text=True)
 
 
 def wait_for_all(first: ClusterNode, second: ClusterNode, phones: int) -> None:
-    """Until the second node has all phones."""
+    """Wait until the second node has all phones."""
     if not wait_until(lambda: second.registered() >= phones, PATIENCE_S, 0.005):
         raise ServerFailed(f"only some phones came: {first.status()} {second.status()}")
 

@@ -1,10 +1,10 @@
-"""One of locust's scenarios against a server started for it, with a table and a picture.
+"""Run one Locust scenario against a new server, with a result table and a chart.
 
     python -m loadtests.speed.scenario steady|storm|calls|failover [--users 300] [--seconds 60]
 
-`failover` is a pair: the first node is killed (-9, all of it) after a third of the time and comes
-back after two thirds; its telephones turn to the second. Progress and table are locust's own.
-Exit status 1: an operation failed.
+`failover` uses two nodes. The first is killed with SIGKILL after a third of the time and restarted
+after two thirds, and its phones fail over to the second. Locust prints the progress and the table.
+The exit status is 1 if an operation failed.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ CLASSES = {
 
 @contextmanager
 def servers(scenario: str, folder: Path) -> Iterator[list[Sipherd]]:
-    """What the telephones talk to: one server, or a pair that knows the same."""
+    """Run the scenario's servers: a single one, or a replicating pair."""
     if scenario != "failover":
         with Sipherd(folder, capacity=CAPACITY) as server:
             yield [server]
@@ -47,7 +47,7 @@ def servers(scenario: str, folder: Path) -> Iterator[list[Sipherd]]:
 
 
 def start_locust(args: argparse.Namespace, nodes: list[Sipherd]) -> subprocess.Popen[bytes]:
-    """The telephones, in a process of their own."""
+    """Start Locust with the simulated phones in a separate process."""
     words = [
         *("-f", ROOT / "loadtests" / "locustfile.py", "--headless"),
         *("-u", args.users, "-r", max(1, args.users // 5), "-t", f"{args.seconds}s"),

@@ -1,21 +1,28 @@
-"""What an operation costs sipherd and Kamailio, measured in turn on the same machine.
+"""Compare the cost per operation of sipherd and Kamailio on the same machine.
 
     python -m loadtests.speed.side_by_side [--setup lean] [--rounds 5] [--seconds 3] [--json FILE]
     python -m loadtests.speed.side_by_side --setup all --chart side-by-side.png
     python -m loadtests.speed.side_by_side --opensips /usr/sbin/opensips [--rounds 5]
 
-Each round starts both servers afresh. They run at once and take turns: of each operation one gets a
-run of the closed-loop generator, then the other, so that a machine whose speed swings hits both.
-The tables show medians, and in brackets the smallest and the largest; a ratio is that of
-neighbouring runs. Kamailio has its shared memory from the start and knows the passwords, as we know
-them from the cache. Then both get half of Kamailio's rate, open loop, and the medians of each
-second's p99 are compared: where the machine has other things to do for some 50 ms now and then, a
-longer run's p99 tells of nothing else. The setup says what both do: `lean` nothing but register and
-relay, with 16, 64 and 256 calls in flight, `dialogs` track every call as well, `auth` ask who
-registers: digest with SHA-256, `streams` serve phones on TCP and TLS; `all` is one after the other.
-With --opensips that program takes Kamailio's place, in `lean` alone, and each bar is 1. It pays
-for each new page of shared memory, so calls run for 15 seconds before anything is measured.
-Exit status 1: a bar is not met.
+Each round restarts both servers. They get alternating closed-loop runs of each operation, so that
+variations in machine speed affect both. The tables show medians, with minimum and maximum in
+brackets; ratios compare adjacent runs. Kamailio's shared memory is preallocated and its passwords
+are in memory, as sipherd's are in its cache.
+
+Both servers then get an open-loop load at half of Kamailio's rate, and the medians of the
+per-second p99 are compared. The p99 of a longer run would only reflect occasional 50 ms stalls of
+the machine. The setups are:
+
+- `lean`: register and relay only, with 16, 64 and 256 calls in flight.
+- `dialogs`: also track every dialog.
+- `auth`: digest authentication of REGISTER with SHA-256.
+- `streams`: phones on TCP and TLS.
+- `all`: each of these in turn.
+
+With --opensips, OpenSIPS replaces Kamailio (`lean` only) and every ratio limit is 1. OpenSIPS pays
+for each new page of shared memory, so it is warmed up with 15 seconds of calls.
+
+Exit status: 1 if a limit is exceeded.
 """
 
 from __future__ import annotations
@@ -52,19 +59,19 @@ WARM: Final = ("-w", 64, "-u", 1_000, "-d", 15)
 
 @dataclass(frozen=True)
 class Setup:
-    """What both servers are told to do, and what is then measured."""
+    """The configuration of both servers and the operations to measure."""
 
-    #: mode: (what it is called, bar as a share of Kamailio's cost, generator options);
-    #: with a number behind it a mode has a closed loop alone
+    # mode -> (title, limit as a fraction of Kamailio's cost, generator options). A mode with a
+    # number suffix runs only in the closed loop.
     modes: Modes
-    settings: str = ""  # of sipherd, besides the usual ones
-    defines: tuple[str, ...] = ()  # of kamailio.cfg
-    users: int = 0  # who have to show who they are
-    streams: bool = False  # by TCP and TLS
-    opensips: str = ""  # the program that takes Kamailio's place
+    settings: str = ""  # extra sipherd settings
+    defines: tuple[str, ...] = ()  # defines for kamailio.cfg
+    users: int = 0  # number of users with digest authentication
+    streams: bool = False  # use TCP and TLS
+    opensips: str = ""  # OpenSIPS binary to use instead of Kamailio
 
     def server(self, name: str, directory: Path, users: Subscribers | None) -> Server:
-        """A fresh server in a folder of its own."""
+        """Create a new server in its own directory."""
         directory.mkdir()
         port = free_port(2) if self.streams else 0
         if port:
@@ -87,7 +94,7 @@ class Setup:
     def run(
         self, server: Server, mode: str, extra: tuple[object, ...], strict: bool
     ) -> dict[str, Any]:
-        """One run of the generator."""
+        """Run the load generator once and return its result."""
         if self.streams:
             seconds = float(str(extra[-1]))
             try:
@@ -95,11 +102,11 @@ class Setup:
             except TimeoutError:
                 if strict:
                     raise
-                return stream(server, mode, seconds)  # Kamailio loses a message now and then
+                return stream(server, mode, seconds)  # Kamailio occasionally loses a message
         return generate(server, mode.split()[0], *extra, strict=strict)
 
     def database(self) -> AbstractContextManager[Subscribers | None]:
-        """What the servers ask, for as long as they run."""
+        """Return a context manager for the subscriber database, if the setup needs one."""
         return subscribers(self.users) if self.users else nullcontext()
 
 
@@ -115,7 +122,7 @@ SETUPS = {
     ),
     "dialogs": Setup(
         {"call": ("call with its dialog", 0.52, ("-w", 64, "-u", 1_000))},
-        "[dialog]\nenabled = true\ncapacity = 200_000\n",  # or some calls would go untracked
+        "[dialog]\nenabled = true\ncapacity = 200_000\n",  # otherwise some calls are untracked
         ("DIALOGS",),
     ),
     "auth": Setup(
@@ -157,10 +164,10 @@ def measure(
     label: str,
     repeats: int = 1,
 ) -> Runs:
-    """`rounds` times `repeats` runs of each mode on each server, which take turns.
+    """Run each mode `rounds` times `repeats` times, alternating between the servers.
 
-    In the closed loop nothing of ours may fail; at a given rate a server that cannot keep up is a
-    result.
+    In the closed loop any sipherd failure is an error. At a fixed rate, a server that cannot keep
+    up is a valid result.
     """
     runs: Runs = {name: {mode: [] for mode in options} for name in names}
     for number in range(rounds):
@@ -172,7 +179,8 @@ def measure(
                 if name == OpenSips.name:
                     generate(servers[name], "call", *WARM, strict=False)
             for mode, extra in options.items():
-                for name, server in servers.items():  # buffers, caches, branch predictors
+                # warm up buffers, caches and branch predictors
+                for name, server in servers.items():
                     setup.run(server, mode, (*setup.modes[mode][2], "-d", 0.5), name == "sipherd")
                 for turn in range(number, number + repeats):
                     for name in names if turn % 2 == 0 else reversed(names):
@@ -188,7 +196,7 @@ def measure(
 
 
 def cost_rows(runs: Runs, modes: Modes) -> list[dict[str, Any]]:
-    """One row per mode: both costs, the ratio of neighbouring runs, the bar."""
+    """Return one row per mode with both costs, the ratio of adjacent runs and the limit."""
     rows = []
     ours, peer = names = tuple(runs)
     for mode, (title, own_bar, _) in modes.items():
@@ -214,7 +222,7 @@ def cost_rows(runs: Runs, modes: Modes) -> list[dict[str, Any]]:
 
 
 def latency_rows(runs: Runs, modes: Modes, rates: dict[str, int]) -> list[dict[str, Any]]:
-    """One row per mode: both p99 of a second, at the same rate."""
+    """Return one row per mode with both servers' per-second p99 at the same rate."""
     rows = []
     for mode, rate in rates.items():
         row: dict[str, Any] = {"what": modes[mode][0], "rate": rate}
@@ -229,12 +237,12 @@ def latency_rows(runs: Runs, modes: Modes, rates: dict[str, int]) -> list[dict[s
 
 
 def spread(values: list[float]) -> list[float]:
-    """Smallest and largest."""
+    """Return the minimum and the maximum."""
     return [min(values), max(values)]
 
 
 def print_tables(costs: list[dict[str, Any]], latencies: list[dict[str, Any]], peer: str) -> None:
-    """What a reader wants to see."""
+    """Print the cost and latency tables."""
     heads = f"{'sipherd':>22} {TITLES[peer]:>22}"
     print(f"{'µs of processor time':34} {heads} {'ratio':>18} {'bar':>5}")
     for row in costs:
@@ -259,7 +267,7 @@ def print_tables(costs: list[dict[str, Any]], latencies: list[dict[str, Any]], p
 
 
 def shown(row: dict[str, Any], name: str, form: str) -> str:
-    """A median, and in brackets between which values it lies."""
+    """Format a median followed by its range in brackets."""
     low, high = (form.format(each) for each in row[f"{name.partition('_')[0]}_range"])
     return f"{form.format(row[name])} ({low}-{high})"
 
@@ -267,8 +275,8 @@ def shown(row: dict[str, Any], name: str, form: str) -> str:
 def draw_chart(
     costs: list[dict[str, Any]], latencies: list[dict[str, Any]], peer: str, path: Path
 ) -> None:
-    """Both servers beside each other: processor time per operation, and p99; as PNG."""
-    from matplotlib.figure import Figure  # of the extra `load`; wanted here only
+    """Draw a PNG bar chart of both servers' CPU time per operation and p99 latency."""
+    from matplotlib.figure import Figure  # from the `load` extra; needed only here
 
     figure = Figure(figsize=(13, 4.5), layout="constrained")
     left, right = figure.subplots(1, 2)
@@ -295,7 +303,7 @@ def draw_chart(
 
 @dataclass
 class Comparison:
-    """What was measured, setup after setup."""
+    """The accumulated results of all setups."""
 
     costs: list[dict[str, Any]] = field(default_factory=list)
     latencies: list[dict[str, Any]] = field(default_factory=list)
@@ -303,7 +311,7 @@ class Comparison:
     opensips: str = ""
 
     def add(self, name: str, names: list[str], rounds: int, seconds: float, folder: Path) -> None:
-        """Measure one setup; of one server alone only the runs are kept."""
+        """Measure one setup. With a single server, only the raw runs are stored."""
         setup = replace(SETUPS[name], opensips=self.opensips)
         with setup.database() as users:
             closed = {mode: (*extra, "-d", seconds) for mode, (_, _, extra) in setup.modes.items()}

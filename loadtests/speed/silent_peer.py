@@ -1,12 +1,13 @@
-"""What a node pays while its peer is dead, or frozen, or cut off without a word: nothing.
+"""Check that a node is not slowed down by a peer that is dead, frozen or partitioned.
 
     python -m loadtests.speed.silent_peer [--how dead|frozen|cut] [--seconds 120]
 
-Two nodes in network namespaces (root only). REGISTERs come to the first one all the time, more
-than its memory of changes holds; every so often they come as fast as it can take them, for the
-figure. Bars: what it takes and what that costs, against before, 5 % at most worse in the median;
-its clusterer's memory, 4 MB at most more; and when the peer is back, both are equal within 5 s.
-Exit status 1: a bar was missed; 2: this process may not make namespaces.
+Two nodes run in network namespaces (requires root). The first receives more REGISTERs than its
+change log holds, with periodic bursts at full speed for measurement. Its median throughput and cost
+may be at most 5 % worse than before, and its clusterer may grow by at most 4 MB. When the peer
+returns, both nodes must agree within 5 s.
+
+Exit status: 1 if a limit is exceeded, 77 if namespaces are not permitted.
 """
 
 from __future__ import annotations
@@ -33,18 +34,18 @@ BARS: Final = {"throughput": 0.95, "cost": 1.05, "memory_mb": 4.0, "equal_s": 5.
 
 
 def burst(node: FaultNode, seconds: float) -> tuple[float, float]:
-    """REGISTERs a second, and microseconds of processor time for each."""
+    """Send REGISTERs at full speed; return the rate and the CPU microseconds per request."""
     found = generate(node, "refresh", "-u", USERS, "-d", seconds, "-w", 64)
     return found["per_second"], found["server_cpu_us"]
 
 
 def clusterer_memory(node: FaultNode) -> int:
-    """Private bytes of its clusterer."""
+    """Return the anonymous memory of a node's clusterer in bytes."""
     return processes.private_bytes(node.kinds()["clusterer"][0])
 
 
 def silence(links: Links, peer: FaultNode, how: str) -> None:
-    """The peer says nothing more."""
+    """Kill, freeze or partition the peer."""
     if how == "dead":
         peer.kill_everything()
     elif how == "frozen":
@@ -54,7 +55,7 @@ def silence(links: Links, peer: FaultNode, how: str) -> None:
 
 
 def bring_back(links: Links, peer: FaultNode, how: str) -> None:
-    """The peer is there again."""
+    """Restart, resume or reconnect the peer."""
     if how == "dead":
         peer.start(30.0)
     elif how == "frozen":
@@ -64,7 +65,7 @@ def bring_back(links: Links, peer: FaultNode, how: str) -> None:
 
 
 def measure(links: Links, nodes: list[FaultNode], args: argparse.Namespace) -> dict[str, Any]:
-    """Before, meanwhile, afterwards."""
+    """Measure the first node before, during and after the peer's outage."""
     living, peer = nodes
     generate(living, "fill", "-u", USERS, "-w", 64)
     settle(nodes)
@@ -102,14 +103,14 @@ def measure(links: Links, nodes: list[FaultNode], args: argparse.Namespace) -> d
 
 
 def perform(args: argparse.Namespace, folder: Path) -> dict[str, Any]:
-    """The figures."""
+    """Start two nodes, run the measurement and return the results."""
     with Links(2, 1) as links:
         nodes = make_nodes(links, folder, capacity=2 * USERS)
         try:
             for node in nodes:
                 node.start(30.0)
             settle(nodes)
-            nodes[0].host = "127.0.0.1"  # where the generator is
+            nodes[0].host = "127.0.0.1"  # the generator runs in this node's namespace
             with links.entered(1):
                 return measure(links, nodes, args)
         finally:

@@ -1,12 +1,13 @@
-"""Write-through on a MariaDB of its own: REGISTERs per second against single-row commits.
+"""Compare write-through REGISTERs per second with single-row commits on MariaDB.
 
     python -m loadtests.speed.storage [--seconds 8] [--phones 10000] [--window 800] [--bar 8]
 
-Both are measured on the same server in the same run, fsync on. Every 200 is sent after the commit.
+Both are measured on the same server in the same run, with fsync on. Every 200 is sent after the
+commit.
 
     python -m loadtests.speed.storage --load [--phones 100000] [--bar 3]
 
-What it takes to load rows at a start: seconds until they are in the table, and of processor time.
+Measures the wall time and CPU time needed to load the rows at startup.
 """
 
 from __future__ import annotations
@@ -39,7 +40,7 @@ COMMITS_BAR, LOAD_BAR_S = 8.0, 3.0
 
 
 def single_commits(url: str, seconds: float) -> float:
-    """Rows per second when each is a transaction of its own, on one connection."""
+    """Return the rate of single-row transactions on one connection."""
     engine = make_engine(make_url(url))
     done, ends = 0, time.monotonic() + seconds
     statement = text("UPDATE location SET cseq = :cseq WHERE contact_id = 1")
@@ -59,7 +60,7 @@ def single_commits(url: str, seconds: float) -> float:
 
 
 def registers(node: Node, phones: int, window: int, seconds: float) -> dict[str, Any]:
-    """What the generator says about refreshing so many phones, so many at a time."""
+    """Refresh `phones` phones with `window` in flight and return the generator's result."""
     assert node.process is not None
     words = [build(), "refresh", "-t", f"127.0.0.1:{node.port}", "-D", "example.com"]
     words += ["-p", node.process.pid, "-u", phones, "-d", seconds, "-w", window, "-f", free_port()]
@@ -68,7 +69,7 @@ def registers(node: Node, phones: int, window: int, seconds: float) -> dict[str,
 
 
 def measure_commits(folder: Path, server: MariaDb, args: argparse.Namespace) -> bool:
-    """REGISTERs per second against single commits; whether the bar is met."""
+    """Compare REGISTERs per second with single commits; return True if the target is met."""
     url = server.url("load")
     create(url)
     single = single_commits(url, 3.0)
@@ -89,7 +90,7 @@ def measure_commits(folder: Path, server: MariaDb, args: argparse.Namespace) -> 
     print(f"single-row commits/s   {single:8.0f} before, {again:.0f} after")
     print(f"REGISTERs/s            {rate:8.0f}")
     print(f"processor time, sipherd {float(said['server_cpu_us']):7.1f} us per REGISTER")
-    for name, seconds in spent.items():  # the first registrations of all phones are in it
+    for name, seconds in spent.items():  # includes the initial registration of all phones
         each = seconds * 1e6 / (said["done"] + args.phones)
         print(f"processor time, {name:15} {each:5.1f} us per REGISTER")
     print(f"rows per transaction   {rows:8.1f}")
@@ -98,7 +99,7 @@ def measure_commits(folder: Path, server: MariaDb, args: argparse.Namespace) -> 
 
 
 def measure_load(folder: Path, server: MariaDb, args: argparse.Namespace) -> bool:
-    """Seconds from the start of the storage process to all rows in the table; is it well?"""
+    """Time the loading of all rows at startup; return True if the target is met."""
     url = server.url("load")
     create(url)
     phones, far = args.phones, int(time.time()) + 86_400
@@ -129,7 +130,7 @@ def measure_load(folder: Path, server: MariaDb, args: argparse.Namespace) -> boo
 
 
 def node_on(folder: Path, url: str, phones: int) -> Node:
-    """A node in write-through with room for so many phones."""
+    """Create a write-through node with capacity for this many phones."""
     node = Node(folder, f'urls = ["{url}"]\nmode = "single-instance-sql-write-through"')
     node.file.write_text(
         node.file.read_text()
@@ -141,7 +142,7 @@ def node_on(folder: Path, url: str, phones: int) -> Node:
 
 
 def main() -> int:
-    """Measure; 1 when the bar is missed."""
+    """Run the benchmark and return 1 if the target is missed."""
     parser = options(__doc__, seconds=8.0, phones=0, window=800, bar=0.0)
     parser.add_argument("--load", action="store_true")
     args = parser.parse_args()

@@ -1,12 +1,11 @@
-"""What an operation costs this version beside another one, on a machine that is never quiet.
+"""Compare the cost per operation of this version with another, on a noisy machine.
 
     python -m loadtests.speed.versions FOLDER [--setup dialogs] [--pairs 80]
 
-FOLDER is another tree of sipherd, compiled in place. Both servers run at once and get short runs in
-turn. Whatever else the machine does hits neighbours alike, so the median of their ratios tells a
-few per cent where single runs differ by a third. Where its memory lies makes a server up to five
-per cent dearer or cheaper, so both are started anew now and then.
-Exit status 1: this version costs more.
+FOLDER is another sipherd tree, compiled in place. Both servers run at once and get short runs in
+turn. Noise affects adjacent runs alike, so the median of their ratios resolves a few percent even
+when single runs differ by a third. Memory layout changes a server's cost by up to 5 %, so both are
+restarted several times. The exit status is 1 if this version costs more.
 """
 
 from __future__ import annotations
@@ -26,7 +25,7 @@ SETUP_NAMES = [name for name, setup in SETUPS.items() if not setup.users]
 
 
 def compare(setup: Setup, other: Path, folder: Path, pairs: int, seconds: float) -> dict[str, Any]:
-    """The costs of both in neighbouring runs, by mode: (ours, the other one's)."""
+    """Return the cost pairs (this version, other version) of adjacent runs, by mode."""
     costs: dict[str, Any] = {}
     with setup.server("sipherd", folder / "ours", None) as ours:
         theirs = setup.server("sipherd", folder / "other", None)
@@ -48,7 +47,7 @@ def compare(setup: Setup, other: Path, folder: Path, pairs: int, seconds: float)
 
 
 def row_of(costs: list[tuple[float, float]]) -> dict[str, Any]:
-    """The median of the ratios, and between which bounds it lies at 95 %."""
+    """Return the median costs, their median ratio and its 95 % confidence interval."""
     ratios = sorted(ours / other for ours, other in costs)
     middle, reach = len(ratios) / 2, 0.98 * sqrt(len(ratios))
     low, high = max(int(middle - reach), 0), min(int(middle + reach), len(ratios) - 1)
@@ -61,7 +60,7 @@ def row_of(costs: list[tuple[float, float]]) -> dict[str, Any]:
 
 
 def run(args: argparse.Namespace, folder: Path) -> tuple[dict[str, Any], bool]:
-    """Compare, with a fresh start of both for each part of the pairs."""
+    """Compare the versions over several restarts; return the report and whether it passed."""
     setup = SETUPS[args.setup]
     costs: dict[str, list[tuple[float, float]]] = {}
     for start in range(args.starts):

@@ -1,8 +1,9 @@
-"""Passwords that the policy finds: `find_password` stands in the place of the table `subscriber`.
+"""Password lookup through the policy's `find_password` instead of the `subscriber` table.
 
-It is asked as storage is: only for credentials with a nonce of ours, once for all who wait, and
-what it says is kept for as long. An error of its own spoils that question alone, for a name from
-the network may have led to it; a LookupError or OSError says that the source is away.
+The function is treated like the database: it is called only for credentials with a valid nonce,
+once for all waiting requests, and its result is cached equally long. A LookupError or OSError marks
+the password source as down. Any other exception fails only that query, because a username from the
+network may have caused it.
 """
 
 from __future__ import annotations
@@ -30,21 +31,21 @@ _HA1: Final = re.compile(rb"0x([0-9a-fA-F]{32}|[0-9a-fA-F]{64})")
 
 @dataclass(slots=True)
 class Found:
-    """What storage would have answered."""
+    """A `find_password` result in the format of a storage query result."""
 
     status: int
     rows: Rows
 
 
 class PolicyPasswords:
-    """Asks the policy for passwords, if it has a `find_password`, and storage for all else."""
+    """Query router: subscriber queries go to `find_password` if defined, others to storage."""
 
     def __init__(self, worker: WorkerContext, ask_storage: Ask) -> None:
         self._worker = worker
         self._ask_storage = ask_storage
 
     def ask(self, kind: bytes, fields: list[Field], pending: Pending) -> None:
-        """As UserLookup wants it."""
+        """Send a user query to `find_password` or to storage (callback for `UserLookup`)."""
         find: FindPassword | None = self._worker.features[Toolbox].find_password
         if find is None or kind != SUBSCRIBER or not isinstance(pending, Inquiry):
             self._ask_storage(kind, fields, pending)
@@ -53,18 +54,19 @@ class PolicyPasswords:
 
 
 class Search(Task):
-    """One run of `find_password`."""
+    """One invocation of the policy's `find_password`."""
 
     def __init__(self, worker: WorkerContext, find: FindPassword, inquiry: Inquiry) -> None:
         super().__init__(worker)
         self._find = find
         self._inquiry = inquiry
-        self._handler = find.__globals__.get("on_request")  # keeps a replaced script (Run)
+        # keeps the script alive across a reload (see `Run`)
+        self._handler = find.__globals__.get("on_request")
         assert isinstance(inquiry.question, SubscriberQuestion)
         self._question = inquiry.question
 
     def begin(self) -> None:
-        """Ask."""
+        """Start the `find_password` coroutine."""
         self.start(Search._run)
 
     async def _run(self) -> None:
@@ -73,18 +75,18 @@ class Search(Task):
         self._inquiry.finish(Found(Status.ANSWERED, rows_of(question, password)))
 
     def mistaken(self, error: BaseException) -> None:
-        """Nobody can tell."""
+        """Handle an exception in `find_password` by failing the query."""
         super().mistaken(error)
         is_away = type(error) is LookupError or isinstance(error, OSError)
         self._inquiry.finish(Found(Status.UNAVAILABLE if is_away else Status.FAILED, []))
 
     def concerned(self) -> dict[str, object]:
-        """What a line of the log is about."""
+        """Return the context fields for log lines."""
         return {"work": "find_password"}
 
 
 def rows_of(question: SubscriberQuestion, password: str | bytes | None) -> Rows:
-    """The row of `subscriber` for a password, or "0x" and an HA1; none for None."""
+    """Build `subscriber` rows from a password, or from "0x" plus an HA1; no rows for None."""
     if password is None:
         return []
     if not isinstance(password, str | bytes):

@@ -1,4 +1,4 @@
-"""The policy's work by the clock (`@every`), as one worker sees it."""
+"""Scheduling of the policy's periodic jobs (`@every`) in one worker."""
 
 from __future__ import annotations
 
@@ -12,10 +12,10 @@ from proxy.shm.timed_runs import TimedRuns
 
 
 class TimedWork:
-    """Looks once a second what is due; of all workers of a node the first to look runs it.
+    """Checks every second for due periodic jobs; the node's first worker to see one runs it.
 
-    `is_there` says whether a row has a process, and `acts` whether this node is active for a
-    sharing tag.
+    `is_there` tells whether a process table row has a live process, and `acts` whether this node is
+    active for a sharing tag.
     """
 
     def __init__(
@@ -32,11 +32,11 @@ class TimedWork:
         self._works: Iterable[Work] = ()
 
     def use(self, works: Iterable[Work]) -> None:
-        """Run these from now on; what is under way goes on."""
+        """Replace the set of periodic jobs; running ones continue."""
         self._works = works
 
     def look(self) -> None:
-        """Begin what is due."""
+        """Start the periodic jobs that are due."""
         now_ms = int(1_000 * self._worker.now)
         for work in self._works:
             seconds, tag = work.every  # type: ignore[attr-defined]
@@ -49,24 +49,24 @@ class TimedWork:
 
 
 class Run(Task):
-    """One run of such work, which may wait as a request's policy does."""
+    """One run of a periodic job, which can await like a request's policy."""
 
     def __init__(self, worker: WorkerContext, work: Work, over: Callable[[], None]) -> None:
         super().__init__(worker)
         self._name = work.__name__
         self._over = over
-        # A script that is replaced meanwhile stays for as long as somebody has its handler.
+        # Holding the handler keeps the script alive if a reload replaces it meanwhile.
         self._handler = work.__globals__.get("on_request")
 
     def ended(self) -> None:
-        """It has returned."""
+        """Mark the job's run as finished."""
         self._over()
 
     def mistaken(self, error: BaseException) -> None:
-        """It has failed: the log says so, and it runs again at its time."""
+        """Log the job's exception and mark its run as finished; it runs again on schedule."""
         super().mistaken(error)
         self._over()
 
     def concerned(self) -> dict[str, object]:
-        """Which work a line of the log is about."""
+        """Return the job's name as a context field for log lines."""
         return {"work": self._name}

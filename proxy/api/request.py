@@ -1,11 +1,11 @@
-"""The policy's view of a request: what `conf/routing.py` asks and does, and nothing else.
+"""The `Request` API: everything that a routing policy can read from and do with a request.
 
-What needs no message is in `proxy/core/runner.py`; a request's state, and what the core does
-with it, in `proxy/core/request.py`.
+Operations that need no message are in `Server`; a request's state and its handling by the core are
+in `ServerRequest`.
 
-The policy is `async def on_request(request)`. It answers (`reply`, `save`), sends the request on
-(`relay`), or drops it. Awaiting `relay` gives the outcome: after a failure the policy may relay
-again or answer itself; if it does neither, the best response goes upstream.
+A policy is `async def on_request(request)`. It responds (`reply`, `save`), forwards the request
+(`relay`) or drops it. Awaiting `relay` returns the outcome. After a failure the policy may relay
+again or reply itself; otherwise the best response is forwarded upstream.
 """
 
 from __future__ import annotations
@@ -70,19 +70,19 @@ from proxy.sip.sdp import Description, read_description
 from proxy.sip.uri import Uri, parse_uri, uri_with
 
 if cython.compiled:
-    from proxy.api.slots import put_method  # which makes attributes quick as well
+    from proxy.api.slots import put_method  # importing it also speeds up attribute access
 else:
 
     def put_method(owner: type, name: str, method: object) -> None:
-        """Give a class another method."""
+        """Add or replace a method of a class."""
         setattr(owner, name, method)
 
     def usual_user(request: Request, auth: Any) -> User | None:
-        """Compiled, the short way of usual_digest.pyx; here the general code decides alone."""
+        """Return None: the digest fast path exists only in compiled builds."""
         return None
 
     def known(value: object) -> Generator[Any, Any, Any]:
-        """What an `await` gives at once."""
+        """Return `value` from an `await` without suspending."""
         yield from ()
         return value
 
@@ -100,18 +100,18 @@ for owner, name in (
 
 
 class Request(ProxyRequest, Server):
-    """One new request, as a policy sees it."""
+    """A new SIP request, as passed to the routing policy."""
 
-    # -- what a policy asks -------------------------------------------------------------------
+    # -- properties and lookups ---------------------------------------------------------------
 
     @property
     def is_anonymous(self) -> bool:
-        """Whether the From withholds who calls."""
+        """True if the From header is anonymous (caller ID withheld)."""
         return is_nobody(parse_uri(self.message.from_uri))
 
     @property
     def has_identity(self) -> bool:
-        """Whether identity headers say who calls (P-Asserted-Identity and its like)."""
+        """True if there is a P-Asserted-Identity, P-Preferred-Identity or Remote-Party-ID."""
         message = self.message
         return (
             message.has(P_ASSERTED_IDENTITY)
@@ -121,50 +121,50 @@ class Request(ProxyRequest, Server):
 
     @property
     def is_registered(self) -> bool:
-        """Whether the Request-URI has registered phones that take this method.
+        """True if the Request-URI has registered contacts that support this method.
 
-        `lookup()` finds none of them while their connections are closed.
+        `lookup()` may still return none of them, if their connections are closed.
         """
         worker = self.worker
         return len(worker.registrar.phones_of(self.uri, self.method, worker.wall)) > 0
 
     @property
     def is_unsupported(self) -> bool:
-        """Whether the Request-URI has registered phones, none of which takes this method (405)."""
+        """True if the Request-URI has registered contacts, but none supports this method (405)."""
         worker = self.worker
         phones = worker.registrar.phones_of(self.uri, "", worker.wall)
         return len(phones) > 0 and not self.is_registered
 
     @property
     def behind_nat(self) -> bool:
-        """Whether the sender believes itself elsewhere than its datagrams come from."""
+        """True if the sender is behind NAT: it advertises another address than its source."""
         contacts = parse_contacts(self.message.headers(CONTACT))
         return is_behind_nat(self.message, self.source, contacts)
 
     @property
     def description(self) -> Description:
-        """What the sender says of its media."""
+        """The request's parsed SDP."""
         if self._description is None:
             self._description = read_description(self.message)
         return self._description
 
     @property
     def must_authenticate(self) -> bool:
-        """Whether [auth] wants the sender to show who it is: our users, and who registers."""
+        """True if [auth] is enabled and this is a REGISTER or a request from a local domain."""
         return needs_authentication(self)
 
     @property
     def transport(self) -> str:
-        """By what the request came: "udp", "tcp", "tls", "ws" or "wss"."""
+        """The transport on which the request arrived: "udp", "tcp", "tls", "ws" or "wss"."""
         return TRANSPORTS[self.source.transport].decode()
 
     @property
     def peer_names(self) -> tuple[str, ...]:
-        """The names in the sender's certificate, which `[tls] client_ca` has verified."""
+        """The names in the sender's TLS certificate, verified against `[tls] client_ca`."""
         return tuple(self.source.name.decode().split(",")) if self.source.name else ()
 
     def check_source_address(self, group: int, pattern: str | bytes = "") -> AddressRow | None:
-        """The row of `address` in a group (0: any) that the source matches."""
+        """Return the `address` row in `group` (0: any) that matches the source, or None."""
         if self.forwarder is not None:
             return None
         host, port, way = self.source.host.decode(), self.source.port, self.transport
@@ -172,30 +172,30 @@ class Request(ProxyRequest, Server):
 
     @property
     def source_group(self) -> int:
-        """The group of `address` that the source is in, by the longest prefix; -1: in none."""
+        """The `address` group of the source address, by longest prefix; -1 if there is none."""
         return source_group(self)
 
     @property
     def gateway(self) -> Gateway | None:
-        """The gateway that sent this, by its address; None when it is no member of any set."""
+        """The gateway that sent the request, identified by source address, or None."""
         return sending_gateway(self)
 
     @property
     def values(self) -> dict[Any, Any]:
-        """What the policy wants to remember while this request is under way."""
+        """A dictionary for the policy's own data, kept while this request is processed."""
         if self._values is None:
             self._values = {}
         return self._values
 
     def validate_dialog(self) -> Validity:
-        """Whether CSeq, Request-URI and Route are what the sender may send in its dialog."""
+        """Check an in-dialog request's CSeq, Request-URI and Route against its dialog."""
         calls = self.worker.features.get(CallTracker)
         return Validity.NO_DIALOG if calls is None else calls.validity(self.relaying)
 
     def pipe(self, name: Text, limit: int | None = None, algorithm: str | None = None) -> bool:
-        """Whether one more may pass this pipe now; asking counts what is let pass.
+        """Check a rate limit; return True and count the request if it is within the limit.
 
-        Emergency calls always may.
+        Emergency calls always pass.
         """
         passes = Server.pipe(self, name, limit, algorithm)
         if passes or self.is_emergency:
@@ -203,29 +203,29 @@ class Request(ProxyRequest, Server):
         self.refuser = PIPE + as_bytes(name)
         return False
 
-    # -- what a policy does -------------------------------------------------------------------
+    # -- actions ------------------------------------------------------------------------------
 
     def hide(
         self, call_id: Text | bool = False, user: bool = False, did_in_user: bool = False
     ) -> None:
-        """Let either side of what this sets up see this server alone; before `relay`.
+        """Enable topology hiding, so that each party sees only this server; call before `relay`.
 
-        With `call_id` who is called gets another Call-ID, which begins with that text if it is one.
-        With `user` each Contact keeps its user. With `did_in_user` that has the dialog id, for who
-        loses the parameters of a Contact.
+        With `call_id` the callee gets a masked Call-ID; a string value is used as its prefix. With
+        `user` each Contact keeps its user part. With `did_in_user` the dialog ID goes into the user
+        part, for UAs that drop Contact URI parameters.
         """
         prefix = CALL_ID_PREFIX if call_id is True else as_bytes(call_id or b"")
         if not IS_WORD(prefix):
             raise ValueError(f"no Call-ID begins with {prefix!r}")
-        if not self.in_dialog and self.method != "REGISTER":  # which says where a phone is
+        if not self.in_dialog and self.method != "REGISTER":  # a REGISTER must keep its Contact
             self.record_route()
             flags = (USERS if user else b"") + (NAMED if did_in_user else b"")
             self.relaying.hiding = Hidden(flags, prefix)
 
     def stand_between(self, user: bool = False) -> None:
-        """The same as a telephone does it that has two calls, for who wants no proxy; see `hide`.
+        """Handle the call in B2BUA mode, for peers that do not accept a proxy; see `hide`.
 
-        Either side gets Call-ID, tags, numbers and session timers of ours.
+        Each party gets a server-generated Call-ID, tags, CSeq numbers and session timers.
         """
         check_interval(self.message)
         self.hide(PREFIX, user)
@@ -234,10 +234,11 @@ class Request(ProxyRequest, Server):
             self.relaying.hiding = Hidden(hiding.flags + BETWEEN, hiding.prefix)
 
     def create_dialog(self, flags: str = "", timeout: int = 0, tag: Text = "") -> bool:
-        """Track the calls that this INVITE sets up, with OpenSIPS' flags; False: there is no room.
+        """Track the dialog that this INVITE creates; return False if the dialog table is full.
 
-        `timeout` is how long they may last, in seconds, instead of `[dialog] default_timeout`, and
-        `tag` says which node acts for them, instead of `[dialog] sharing_tag`.
+        `flags` are those of OpenSIPS. `timeout` is the maximum call duration in seconds and
+        overrides `[dialog] default_timeout`. `tag` selects the active node for the call and
+        overrides `[dialog] sharing_tag`.
         """
         return track_call(self, flags, timeout, tag)
 
@@ -250,66 +251,67 @@ class Request(ProxyRequest, Server):
         engines: int = 0,
         codecs: Collection[str] = (),
     ) -> bool:
-        """Have a media engine of [media] carry the call's media; False: that set has none.
+        """Anchor the call's media at a relay of [media]; False if the set `engines` has none.
 
-        The callee is offered only these `codecs`, if any are given; the engine converts.
+        If `codecs` are given, the callee is offered only those and the relay transcodes.
         """
-        if self.forwarder is not None and self.been is not None:  # it does already, or not
+        if self.forwarder is not None and self.been is not None:  # decided before the redirect
             dialog = self._dialog()
             return dialog is not None and dialog.record().flags & MEDIA > 0
         return anchor(self, caller, callee, networks, record, engines, codecs)
 
     def join_profile(self, name: Text, value: Text = "", limit: int | None = None) -> bool:
-        """Put the dialog into a profile, unless `limit` dialogs are in it already.
+        """Add the dialog to a profile; return False if it already has `limit` dialogs.
 
-        Asking and entering are one step for all workers. Without a dialog yet, it makes one.
-        Emergency calls have no limit.
+        The check and the insertion are atomic across workers. A dialog is created if there is none
+        yet. Emergency calls ignore the limit.
         """
         return add_to_profile(self, name, value, limit)
 
     def leave_profile(self, name: Text, value: Text = "") -> bool:
-        """Take the dialog out of a profile before it ends."""
+        """Remove the dialog from a profile before the call ends; return True on success."""
         return remove_from_profile(self, name, value)
 
     def watch(self, strangers: bool = False) -> Awaitable[bool]:
-        """Answer a SUBSCRIBE to the calls of one of our users; False: it is something else.
+        """Handle a BLF or presence SUBSCRIBE for a local user; False for any other request.
 
-        Users of the same domain may watch him, with `strangers` anybody.
+        Only users of the same domain may subscribe, unless `strangers` is set.
         """
         return Asked("watch", watch(self, strangers))
 
     def pick_up(self, user: Text, strangers: bool = False) -> Awaitable[bool]:
-        """Bring an INVITE to who calls `user`, in place of that; False: nothing rings there.
+        """Pick up the call that is ringing at `user`; return False if none is ringing.
 
-        Users of the same domain may pick up, with `strangers` anybody.
+        Only users of the same domain may pick up, unless `strangers` is set.
         """
         return Asked("pick_up", pick_up(self, as_bytes(user), strangers))
 
     def park(
         self, place: Text, seconds: int = 120, back_to: Text | None = None, music: Text = ""
     ) -> bool:
-        """Let the caller wait at a place for who fetches him; False: somebody else waits there.
+        """Park the caller in the slot `place`; return False if the slot is occupied.
 
-        After so many seconds `back_to` is called and gets him, or who has parked him. `music` is
-        the URI of a media server that plays to him.
+        After `seconds` the call is recalled to `back_to`, or by default to the user who parked it.
+        `music` is the URI of a music-on-hold server.
         """
         return park(self, as_bytes(place), seconds, as_bytes(back_to or b""), as_bytes(music))
 
     def on_hang_up(self, uri: Text) -> None:
-        """Let the caller talk to somebody else once who is called hangs up; before `relay`."""
+        """Connect the caller to `uri` when the callee hangs up; call before `relay`."""
         go_on_with(self, as_bytes(uri))
 
     def fetch(self, place: Text, strangers: bool = False) -> Awaitable[bool]:
-        """Let the caller talk to who is parked at a place; False: nobody is.
+        """Retrieve the call parked in the slot `place`; return False if the slot is empty.
 
-        Users of the same domain may fetch, with `strangers` anybody.
+        Only users of the same domain may retrieve it, unless `strangers` is set.
         """
         return Asked("fetch", fetch(self, as_bytes(place), strangers))
 
     def add_path(self) -> None:
-        """Have the registrar that the REGISTER goes on to send this phone's calls by way of us.
+        """Add a Path header to a REGISTER that is forwarded to another registrar (RFC 3327).
 
-        `relay()` then brings them to the phone's own connection, or through its NAT (RFC 3327).
+        That registrar then routes the phone's calls via this server, where `relay()` sends them
+        over the phone's connection or through its NAT.
         """
         if self.method != "REGISTER":
             raise ValueError("only a REGISTER has a Path")
@@ -317,12 +319,12 @@ class Request(ProxyRequest, Server):
 
     @property
     def other_side(self) -> OtherSide:
-        """Who gets what the sender says within their call."""
+        """The other party of this in-dialog request."""
         return OtherSide(self.worker, self._dialog(), self.relaying)
 
     @property
     def transferred_by(self) -> User | None:
-        """The user who has asked for this call, by a transfer or a 3xx, and pays for it."""
+        """The user whose transfer or 3xx caused this call and who is billed for it, or None."""
         return self.forwarder
 
     def transfer(
@@ -332,18 +334,18 @@ class Request(ProxyRequest, Server):
         music: Text = "",
         renegotiate: bool = False,
     ) -> Awaitable[Request | None]:
-        """Carry out a REFER within a call; awaited, it is the INVITE that comes of it.
+        """Perform an in-dialog REFER on the server; await it to get the INVITE to the target.
 
-        That needs no password, and is at the expense of who transfers. None: the REFER has been
-        answered, for it made no sense. With `on_leave="cancel"` the new call ends when who
-        transfers hangs up before it is answered.
+        That INVITE needs no authentication and is billed to the transferor. The result is None if
+        the REFER was rejected or needs no new INVITE. With `on_leave="cancel"` the new call is
+        cancelled if the transferor hangs up before it is answered.
 
-        `notify`: who transfers hears of the "progress"; or of the "result" alone, for phones that
-        take ringing for the end; or "never", and gets a BYE at once.
+        `notify` selects the transferor's NOTIFYs: all "progress"; only the "result", for phones
+        that treat ringing as success; or "never", with an immediate BYE.
 
-        `music` is the URI of a media server where who is transferred waits meanwhile, or "hold".
-        With `renegotiate` he makes a new offer once the new party has answered, or at once if he
-        waits at a media server.
+        `music` is the URI of a music-on-hold server for the transferee, or "hold". With
+        `renegotiate` the transferee makes a new SDP offer once the target has answered, or at once
+        if it is sent to a media server.
         """
         return Asked("transfer", self._transfer(on_leave, notify, as_bytes(music), renegotiate))
 
@@ -362,33 +364,36 @@ class Request(ProxyRequest, Server):
         return call
 
     def take_report(self) -> bool:
-        """Answer a PUBLISH of how a call sounded (vq-rtcpxr); False: it is something else."""
+        """Handle a voice quality report (PUBLISH, vq-rtcpxr); return False for other requests."""
         return take_report(self)
 
     def fix_route(self) -> bool:
-        """Give the request the Request-URI and Route that its dialog has stored."""
+        """Restore the Request-URI and Route from the stored dialog; False if there is none."""
         calls = self.worker.features.get(CallTracker)
         self._uri = None
         return calls is not None and calls.repair_route(self.relaying)
 
     def remove_identity(self) -> int:
-        """Take away what identity headers say of who calls; only of trusted sources it counts."""
+        """Remove P-Asserted-Identity, P-Preferred-Identity and Remote-Party-ID.
+
+        They should be accepted only from trusted sources. Return the number of lines removed.
+        """
         return sum(self.relaying.amended().remove(name) for name in IDENTITY)
 
     def remove_auto_answer(self) -> int:
-        """Take away what makes a phone answer by itself; how many lines said so."""
+        """Remove auto-answer (intercom) hints; return the number of header lines affected."""
         return remove_auto_answer(self.relaying.amended())
 
     def remove_header(self, name: Text) -> int:
-        """Take every line of a header out of what will be relayed; how many there were."""
+        """Remove all lines of a header from the forwarded request; return how many there were."""
         return self.relaying.amended().remove(as_bytes(name))
 
     def replace_header(self, name: Text, value: Text) -> None:
-        """Leave one line of a header in what will be relayed, with this value."""
+        """Replace all lines of a header in the forwarded request with a single one."""
         self.relaying.amended().replace(as_bytes(name), as_bytes(value))
 
     def replace_body(self, body: Text, content_type: Text | None = None) -> None:
-        """Send this body on in place of the request's own; empty: none."""
+        """Replace the body of the forwarded request; an empty `body` removes it."""
         relay = self.relaying
         given = as_bytes(body), as_bytes(content_type or b"")
         relay.message = change_body(self.message, relay.amended(), *given)
@@ -396,7 +401,7 @@ class Request(ProxyRequest, Server):
     def change_uri(
         self, user: Text | None = None, host: Text | None = None, port: int | None = None
     ) -> None:
-        """Another user, host or port in the Request-URI: for `lookup` and `relay` from here on."""
+        """Change the Request-URI's user, host or port for later `lookup` and `relay` calls."""
         user = None if user is None else as_bytes(user)
         host = None if host is None else as_bytes(host)
         self.redirect(uri_with(self.uri, user, host, port))
@@ -408,9 +413,9 @@ class Request(ProxyRequest, Server):
         user: Text | None = None,
         host: Text | None = None,
     ) -> None:
-        """Another display name or URI, or part of it, in the From that is relayed; not in a dialog.
+        """Change the display name or URI in the forwarded From header; not within a dialog.
 
-        What an earlier call has changed stays.
+        Changes from earlier calls of this method are kept.
         """
         self._rename(FROM, display, uri, user, host)
 
@@ -421,21 +426,22 @@ class Request(ProxyRequest, Server):
         user: Text | None = None,
         host: Text | None = None,
     ) -> None:
-        """The same in the To."""
+        """Change the display name or URI in the forwarded To header; not within a dialog."""
         self._rename(TO, display, uri, user, host)
 
     def authorize(
         self, realm: Text | None = None, www: bool | None = None, own: bool = True
     ) -> Awaitable[User | None]:
-        """Who sent this (RFC 3261 §22); None: it has been answered, with 401, 407, 403 or 503.
+        """Authenticate the sender (RFC 3261 §22); await it to get the `User`.
 
-        `own` wants the To of a REGISTER, the From of anything else, to be the user's.
+        The result is None if the request got a 401, 407, 403 or 503 instead. With `own`, the To of
+        a REGISTER or the From of any other request must be the user's own address.
         """
         self.unconfirmed = True
         return authorizing(self, None if realm is None else as_bytes(realm), www, own)
 
     def challenge(self, realm: Text | None = None, www: bool | None = None) -> None:
-        """Ask for credentials: 401 to a REGISTER, 407 to anything else."""
+        """Send a digest challenge: 401 for a REGISTER, 407 for any other request."""
         auth = self.worker.features.get(Authentication)
         if auth is None:
             raise RuntimeError("challenge() needs [auth] enabled = true")
@@ -444,7 +450,9 @@ class Request(ProxyRequest, Server):
         auth.challenge(self, as_registrar, asked, False)
 
     def alias_lookup(self) -> Awaitable[bool]:
-        """Put the user behind an alias (`dbaliases`) into the Request-URI; False: it is none."""
+        """Replace an alias (`dbaliases`) in the Request-URI with its user; False if not an
+        alias.
+        """
         return Asked("alias_lookup", self._alias_lookup())
 
     async def _alias_lookup(self) -> bool:
@@ -457,7 +465,7 @@ class Request(ProxyRequest, Server):
         return True
 
     def save(self) -> None:
-        """Register: RFC 3261 §10.3, and answer."""
+        """Store a REGISTER's bindings and send the response (RFC 3261 §10.3)."""
         if self.unconfirmed or FORGOTTEN:
             raise self.forgotten()
         worker = self.worker
@@ -466,7 +474,7 @@ class Request(ProxyRequest, Server):
                 return
         local: Address = worker.identity.listeners[self.listener]
         result = worker.registrar.save(self.message, self.source, local.reach, worker.wall_ms)
-        if not result.status:  # the phone asks again
+        if not result.status:  # the phone will retransmit
             self.drop()
             return
         accepted = result.status < 300
@@ -482,17 +490,18 @@ class Request(ProxyRequest, Server):
         self.answer(result.status, result.reason, result.headers, b"")
 
     def follow(self, outcome: Outcome | Tried, at_most: int = 5) -> Awaitable[Outcome | Tried]:
-        """Go on to where a phone has sent the call (3xx), if `on_request` lets its user call there.
+        """Follow a phone's 3xx redirect, if `on_request` allows its user to call the new URI.
 
-        Awaited, it is the outcome there, or the one that is given if that is no 3xx. Never in
-        circles, and to at most `at_most` places for one call.
+        Await it to get the new outcome, or `outcome` itself if that is not a 3xx. Loops are
+        prevented, and at most `at_most` redirects are followed per call.
         """
         return Asked("follow", follow(self, outcome, at_most))
 
     def routes(self, number: str | bytes = "", *, group: int | None = None) -> Routes:
-        """The gateways that dr_rules has for the number called, for `relay_to`; false: none.
+        """Return the dr_rules gateways for the called number, to pass to `relay_to`.
 
-        `group` is one of the rules'; without it, that of the caller in dr_groups.
+        The result is false if no rule matches. `group` is the rule group; the default is the
+        caller's group in dr_groups.
         """
         called = self.worker.emergency.dialled(parse_uri(self.relaying.request_uri))
         dialled = as_text(number) or called.decode("utf-8", "replace")
@@ -510,12 +519,12 @@ class Request(ProxyRequest, Server):
         silence: float | None = None,
         resource: Text = "",
     ) -> Coroutine[Any, Any, Tried]:
-        """Bring the request to a set of [gateways]; await it for what has become of it.
+        """Forward the request to a set of [gateways] with failover; await it for the result.
 
-        Order, capacity and the next gateway after a failure are seen to. `key` brings all requests
-        with the same one to the same gateway; at most `at_most` are tried, and after the answers in
-        `try_next` the next one. When none has room the caller gets 503, unless you do otherwise.
-        With a `resource` of load_balancer, that alone decides who has room.
+        Gateway order and capacity limits are applied. Requests with the same `key` go to the same
+        gateway. At most `at_most` gateways are tried, and the statuses in `try_next` cause
+        failover. If no gateway has capacity, the caller gets 503 unless the policy does something
+        else. With a load_balancer `resource`, only that resource's limits count.
         """
         where = as_text(gateways) if isinstance(gateways, bytes) else gateways
         options = (key, at_most, try_next, timeout, silence, as_text(resource))
@@ -529,7 +538,7 @@ class Request(ProxyRequest, Server):
         user: Text | None,
         host: Text | None,
     ) -> None:
-        """`change_from` and `change_to`; tags and parameters stay, for dialogs hang on them."""
+        """Implement `change_from` and `change_to`, keeping the tag and other parameters."""
         if self.in_dialog:
             raise ValueError("From and To of a dialog are settled (RFC 3261 §12.2.1.1)")
         display = None if display is None else as_bytes(display)
@@ -541,7 +550,7 @@ class Request(ProxyRequest, Server):
                 parse_uri(uri)
             except BadMessage as error:
                 raise ValueError(f"{uri!r} is no URI: {error.reason}") from None
-        changed = self.relaying.amended().given(header)  # by an earlier call
+        changed = self.relaying.amended().given(header)  # by an earlier call of this method
         address = parse_name_addr(changed or self.message.value(self.message.first_of(header)))
         if user is not None or host is not None:
             user = None if user is None else as_bytes(user)
@@ -554,7 +563,7 @@ class Request(ProxyRequest, Server):
 @cython.freelist(8)
 @cython.cclass
 class Authorizing:
-    """Who sent a request, for whoever awaits it; a coroutine costs more than most answers."""
+    """The awaitable that `authorize` returns; cheaper than a coroutine on the fast path."""
 
     request: Request
     realm: bytes | None
@@ -574,7 +583,7 @@ class Authorizing:
 
 
 def authorizing(request: Request, realm: bytes | None, www: bool | None, own: bool) -> Authorizing:
-    """Without the cost of calling a class, as `request_from`."""
+    """Create an `Authorizing` without the overhead of calling the class."""
     made = Authorizing.__new__(Authorizing)
     made.request = request
     made.realm = realm

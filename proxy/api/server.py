@@ -30,7 +30,7 @@ from proxy.script_tables.table import ScriptTable
 from proxy.sip.grammar import as_bytes, as_text
 from proxy.sip.uri import parse_uri
 
-LONGEST_S = 2_592_000  # between two runs of work by the clock: 30 days
+LONGEST_S = 2_592_000  # longest interval of a periodic job: 30 days
 LEVELS = ("debug", "info", "warning", "error")
 Work = Callable[[Any], Coroutine[Any, Any, None]]
 
@@ -41,9 +41,9 @@ else:
 
 
 def every(seconds: float, tag: str = "") -> Callable[[Work], Work]:
-    """Before `async def anything(server)`: run it so often, never twice at a time.
+    """Decorate `async def job(server)` to run every `seconds`, never overlapping itself.
 
-    Each node does so, or with a sharing tag the one that is active for it.
+    The job runs on every node or, with a sharing `tag`, only on the node that is active for it.
     """
     if not 1 <= seconds <= LONGEST_S:
         raise ValueError(f"every() takes 1 to {LONGEST_S} seconds, not {seconds!r}")
@@ -68,17 +68,17 @@ class Server(_Runner):
     worker: WorkerContext
 
     def log(self, event: str, level: str = "info", **fields: object) -> None:
-        """Write a line to the log; `event` is a constant phrase."""
+        """Write a log line; `event` is a constant phrase, and `fields` has the variable data."""
         if level not in LEVELS:
             raise ValueError(f"a level is {', '.join(LEVELS)}, not {level}")
         getattr(self.worker.log, level)(event, **{**self.concerned(), **fields})
 
     def sleep(self, seconds: float) -> Awaitable[None]:
-        """Wait; the worker does other things meanwhile. At most five minutes."""
+        """Suspend the policy for up to five minutes, without blocking the worker."""
         return Asked("sleep", self.pause(seconds))
 
     def http_get(self, url: Text, timeout: float = 1.0) -> Awaitable[HttpAnswer]:
-        """Ask a web server; awaited, it is an HttpAnswer."""
+        """Send an HTTP GET; await it for the `HttpAnswer`."""
         return Asked("http_get", self._look_up(as_text(url), None, "", timeout))
 
     def http_post(
@@ -88,7 +88,7 @@ class Server(_Runner):
         timeout: float = 1.0,
         content_type: Text = "application/json",
     ) -> Awaitable[HttpAnswer]:
-        """Tell a web server something; awaited, it is an HttpAnswer."""
+        """Send an HTTP POST; await it for the `HttpAnswer`."""
         return self._look_up(as_text(url), as_bytes(body), as_text(content_type), timeout)
 
     def _look_up(self, url: str, body: bytes | None, content_type: str, timeout: float) -> Pending:
@@ -107,9 +107,10 @@ class Server(_Runner):
     def sql_query(
         self, statement: Text, *, timeout: float = 1.0, **values: Value
     ) -> Awaitable[SqlAnswer]:
-        """Read from the databases of [storage]; await it for a SqlAnswer, which may be a failure.
+        """Run a read-only query on the [storage] databases; await it for the `SqlAnswer`.
 
-        Each `:name` in the statement is the value given as name=.
+        Each `:name` in the statement is bound to the keyword argument of that name. A failure is
+        reported in the result.
         """
         if SqlQueries not in self.worker.features:
             raise RuntimeError("this node has no databases")
@@ -121,9 +122,9 @@ class Server(_Runner):
     def sql_execute(
         self, statement: Text, *, timeout: float = 1.0, **values: Value
     ) -> Awaitable[SqlChange]:
-        """Change rows in the databases of [storage]; awaited, it is an SqlChange.
+        """Run an SQL write on the [storage] databases; await it for the `SqlChange`.
 
-        Values stand beside the statement as in `sql_query`.
+        Values are bound as in `sql_query`.
         """
         if SqlQueries not in self.worker.features:
             raise RuntimeError("this node has no databases")
@@ -135,7 +136,7 @@ class Server(_Runner):
         return changing
 
     def pipe(self, name: Text, limit: int | None = None, algorithm: str | None = None) -> bool:
-        """Whether one more may pass this pipe now; asking counts what is let pass."""
+        """Check a rate limit; return True and count the use if it is within the limit."""
         if Ratelimit not in self.worker.features:
             raise RuntimeError("this node has no pipes")
         return self.worker.features[Ratelimit].check(
@@ -143,14 +144,14 @@ class Server(_Runner):
         )
 
     def table(self, name: Text) -> ScriptTable:
-        """What [tables.NAME] keeps for all workers and nodes."""
+        """Return the key-value table [tables.NAME], which all workers and nodes share."""
         try:
             return self.worker.features[Toolbox].tables[as_text(name)].used_by(self.stay)
         except KeyError:
             raise ValueError(f"there is no [tables.{as_text(name)}]") from None
 
     def ban(self, address: Text, seconds: float) -> bool:
-        """Have all nodes drop what an address sends; False for one that is trusted."""
+        """Make all nodes drop an address's traffic for `seconds`; False if it is trusted."""
         bans = self.worker.features[Toolbox].bans
         if bans is None:
             raise RuntimeError("ban() needs [flood] enabled = true")
@@ -166,9 +167,10 @@ class Server(_Runner):
         caller: Text | None = None,
         timeout: float = 32.0,
     ) -> Awaitable[Answer]:
-        """Send a request of our own, outside calls; awaited, it is an Answer.
+        """Send an out-of-dialog request; await it for the `Answer`.
 
-        A user of ours gets it on all phones. `headers` are whole lines, CRLF included.
+        A request for a local user goes to all registered contacts. `headers` are complete lines,
+        including CRLF.
         """
         sender = b"sip:" + self.worker.identity.host if caller is None else as_bytes(caller)
         wanted = Wanted(method, as_bytes(uri), sender, as_bytes(headers), as_bytes(body))
@@ -180,11 +182,11 @@ class Server(_Runner):
         return sending
 
     def translate(self, number: Text, plan: int = 1) -> Translation | None:
-        """What the rules of `dialplan` make of a number; None: no rule does."""
+        """Translate a number by the `dialplan` table; return None if no rule matches."""
         return self.worker.features[Toolbox].dialplan.translate(number, plan)
 
     def count(self, name: Text, by: int = 1) -> None:
-        """Add to a figure of [metrics] counters."""
+        """Increase a custom counter that is declared in `[metrics] counters`."""
         if by < 0:
             raise ValueError("a figure only rises; profiles know what comes and goes")
         figures = self.worker.features[Toolbox].figures
@@ -196,12 +198,12 @@ class Server(_Runner):
             raise ValueError(f"[metrics] counters has no {as_text(name)}") from None
 
     def profile_size(self, name: Text, value: Text = "") -> int:
-        """How many dialogs are in a profile; without a value in all values of it together."""
+        """Return the number of dialogs in a profile; without `value`, for all its values."""
         store = call_tracker_of(self.worker).tracker.store
         return store.profiles.size(as_bytes(name), as_bytes(value), self.worker.wall)
 
     def lookup(self, uri: Text) -> list[Target]:
-        """The registered contacts of a user, by q."""
+        """Return a user's registered contacts, ordered by q."""
         worker = self.worker
         phones = worker.registrar.phones_of(parse_uri(as_bytes(uri)), "", worker.wall)
         return still_there(worker, phones)

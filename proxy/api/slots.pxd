@@ -1,4 +1,4 @@
-"""Types of what a policy need not wait for."""
+"""Cython declarations for awaitables that complete immediately."""
 
 cimport cython
 

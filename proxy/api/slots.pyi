@@ -1,3 +1,3 @@
-"""Importing it does all for attributes."""
+"""Type stub. Importing the module installs the fast attribute slots."""
 
 def put_method(owner: type, name: str, method: object) -> None: ...

@@ -1,6 +1,6 @@
-"""What policies read most often, as slots of their objects, and what they need not wait for.
+"""Speed-ups for policies: slots for frequently read attributes, and immediate awaitables.
 
-The interpreter reads a slot by itself; for any other attribute of a compiled class it makes a call.
+The interpreter reads a slot directly; any other attribute of a compiled class costs a call.
 """
 
 cimport cython
@@ -87,14 +87,14 @@ put_slot(Uri, b"host", HOST)
 
 
 def put_method(owner, name, method):
-    """Give a compiled class another method, for those who call it from Python."""
+    """Add or replace a method of a compiled class, for calls from Python code."""
     put_in_class(owner, name, method)
 
 
 @cython.no_gc
 @cython.freelist(8)
 cdef class Known:
-    """What an `await` gives at once."""
+    """An awaitable that returns its value immediately."""
 
     def __await__(self):
         return self

@@ -1,16 +1,22 @@
-"""Comparing with the peers: which one to ask for a snapshot, taking it, giving one, being synced.
+"""Anti-entropy: request snapshots from peers, serve them, and track the sync state.
 
-One snapshot at a time is taken, and one is given. A node is *synced* when it once had the whole of
-a synced node (or was told to begin alone) and lacks nothing of any node it can reach.
+A node receives at most one snapshot at a time and sends at most one.
 
-A node has a *baseline* when a snapshot of a node with a baseline came whole; or when it is a
-seed, and for 5 s (`seed_wait`, OpenSIPS' seed_fallback_interval) no node with one was in reach;
-or when it is alone; or when its tables are those it was stopped with. It is synced when it has a
-baseline and follows every node in reach. A snapshot under way is never taken for a whole one, and
-a seed does not declare itself while one is coming.
+A node has a *baseline* (a complete copy of the data at some point) if any of these is true:
 
-Without a baseline a node asks a node that has one, the one with the fewest snapshots to give;
-equals are chosen by the joiner's number, so that several joiners spread.
+- It received a complete snapshot from a node with a baseline.
+- It is a seed, and no node with a baseline was reachable for 5 s (`Pace.seed_wait`, OpenSIPS'
+  seed_fallback_interval).
+- It is the only node, or an operator told it to start alone.
+- It restarted with the tables that it had when it was stopped.
+
+A node is *synced* if it has a baseline and is up to date with every reachable node. A partial
+snapshot never counts as complete, and a seed does not declare itself synced while it is receiving
+one.
+
+A node without a baseline chooses as its donor the node with a baseline that has the fewest
+snapshots to serve. Ties are broken by the joining node's ID, which spreads the load when several
+nodes join.
 """
 
 from __future__ import annotations
@@ -34,7 +40,7 @@ from proxy.cluster.wire import Wire
 
 
 class AntiEntropy:
-    """Snapshots of one cluster on one node, both ways."""
+    """Snapshot exchange with the peers of one cluster, as both receiver and donor."""
 
     def __init__(
         self,
@@ -50,26 +56,28 @@ class AntiEntropy:
         self.wire = wire
         self.membership = membership
         self.links = links
-        self.baseline = synced  # whether we ever had everything
+        self.baseline = synced  # True once this node has had a complete copy
         self.reason = "" if synced else "just started"
         self.pull: Pull | None = None
         self.serving: Serving | None = None
-        self.waiting: dict[int, int] = {}  # who was told to come later, and until when that counts
-        self._asked: tuple[int, SyncAsk] | None = None  # who is served next
-        self._taken = (0, 0)  # whose snapshot came whole last, and to which question
-        self.last: dict[str, int] = {}  # of the last snapshot taken: peer, records, news, at
+        # peer that got SYNC_LATER -> time until which it counts as load
+        self.waiting: dict[int, int] = {}
+        self._asked: tuple[int, SyncAsk] | None = None  # the peer to serve next, and its request
+        self._taken = (0, 0)  # donor and request ID of the last complete snapshot
+        # summary of the last snapshot received: node, records, new, at
+        self.last: dict[str, int] = {}
         self.started_at = -1
         self._questions = 0
-        self._later: dict[int, int] = {}  # a donor, and before when not to ask it again
+        self._later: dict[int, int] = {}  # donor -> earliest time to ask it again
 
-    # -- am I synced -------------------------------------------------------------------------------
+    # -- sync state --------------------------------------------------------------------------------
 
     def is_synced(self) -> bool:
-        """Whether this node has all that the nodes it can reach have."""
+        """Return True if this node has a baseline and is up to date with all reachable peers."""
         return self.baseline and not self.lacking()
 
     def lacking(self) -> list[int]:
-        """Peers that answer and of which something may be missing."""
+        """Return the responsive peers from which this node may be missing changes."""
         return [
             peer
             for peer, link in self.links.items()
@@ -82,16 +90,16 @@ class AntiEntropy:
 
     @property
     def is_waited_for(self) -> bool:
-        """Whether a snapshot comes or goes: the other side does nothing meanwhile."""
+        """True while a snapshot is being sent or received, so that a peer waits for this node."""
         return self.pull is not None or self.serving is not None
 
     @property
     def is_calm(self) -> bool:
-        """Whether nothing is compared, nor wanted to be."""
+        """True if this node has a baseline and no snapshot is running or requested."""
         return self.baseline and self._asked is None and not self.is_waited_for
 
     def why(self) -> str:
-        """One sentence: why this node is synced or not."""
+        """Return a sentence for operators that explains why this node is or is not synced."""
         if self.pull is not None and not self.baseline:
             return f"a snapshot of node {self.pull.donor} is coming: {self.pull.count} records"
         lacking = self.lacking()
@@ -104,7 +112,10 @@ class AntiEntropy:
         return f"synced: {self.reason}" if self.reason else "synced"
 
     def declare(self, reason: str) -> None:
-        """This node begins with what it has: a seed without a donor, or an operator's word."""
+        """Accept the local data as the baseline and log `reason`.
+
+        Used after a complete snapshot, for a seed without a donor, and on an operator's command.
+        """
         self.baseline = True
         self.reason = reason
         self.wire.note("synced", reason)
@@ -115,7 +126,7 @@ class AntiEntropy:
         if not self.links:
             self.declare("the only node")
         elif self._synced_peers():
-            if not self._later:  # else it says what hindered the last one
+            if not self._later:  # otherwise keep the reason why the last attempt failed
                 self.reason = "waiting for a donor"
         elif not self.settings.seed:
             self.reason = "no node is synced, and this one is not a seed"
@@ -132,10 +143,13 @@ class AntiEntropy:
                 found.add(peer)
         return found
 
-    # -- taking ------------------------------------------------------------------------------------
+    # -- receiving snapshots -----------------------------------------------------------------------
 
     def tick(self, now: int) -> bool:
-        """Ask, ask again, give up, give; whether there is more to give at once."""
+        """Send, retry or time out snapshot requests, and continue serving a snapshot.
+
+        Return True if more snapshot data can be sent immediately.
+        """
         if self.started_at < 0:
             self.started_at = now
         self._watch_pull(now)
@@ -162,7 +176,7 @@ class AntiEntropy:
         self.pull = None
 
     def _hinder(self, reason: str) -> None:
-        """Say why there is no baseline; with one, the reason goes on saying where it is from."""
+        """Record why this node has no baseline. If it has one, keep the existing reason."""
         if not self.baseline:
             self.reason = reason
 
@@ -197,17 +211,17 @@ class AntiEntropy:
         self.wire.send(link, FrameKind.SYNC_ASK, 0, ask.encode())
 
     def on_later(self, link: Link, frame: Frame, now: int, wall: int) -> None:
-        """The donor is busy."""
+        """Handle SYNC_LATER: the donor is busy, so request the snapshot again later."""
         if self._pull_of(link, question_of(frame.body)) is None:
             return
         pace = self.settings.pace
-        # Nodes that were sent away together do not come back together.
+        # Add a per-node delay so that deferred nodes do not all retry at the same time.
         self._later[link.peer] = now + pace.hello + 97 * self.settings.node % pace.hello
         self._hinder(f"node {link.peer} is busy with another snapshot")
         self.pull = None
 
     def on_snapshot(self, link: Link, frame: Frame, now: int, wall: int) -> None:
-        """Records of the donor."""
+        """Handle a SNAPSHOT frame: apply the donor's records if the frame is in order."""
         (question,) = unpack(SNAPSHOT_HEAD, frame.body, 0)
         records = decode_records(frame.body, SNAPSHOT_HEAD.size)
         self.replication.check(records)
@@ -233,7 +247,7 @@ class AntiEntropy:
         return pull if is_meant else None
 
     def acknowledge(self) -> None:
-        """One acknowledgement for all frames of a snapshot that came in this turn."""
+        """Send one SYNC_ACK for all snapshot frames received in this loop iteration."""
         pull = self.pull
         if pull is not None and pull.owes_ack:
             gap, pull.owes_ack, pull.gap = pull.gap, False, False
@@ -244,11 +258,11 @@ class AntiEntropy:
         self.wire.send(link, FrameKind.SYNC_ACK, expected, ack.encode())
 
     def on_snapshot_end(self, link: Link, frame: Frame, now: int, wall: int) -> None:
-        """That was all: whole, or not."""
+        """Handle SNAPSHOT_END: verify the count and digest, then finish or abort the snapshot."""
         end = SnapshotEnd.decode(frame.body)
         pull = self._pull_of(link, end.question)
         if pull is None:
-            if self._taken == (link.peer, end.question):  # our last word was lost
+            if self._taken == (link.peer, end.question):  # our final SYNC_ACK was lost
                 self._acknowledge(link, end.question, frame.sequence)
             return
         if not pull.is_whole(frame.sequence, end):
@@ -260,7 +274,8 @@ class AntiEntropy:
     def _finish(self, link: Link, pull: Pull, now: int) -> None:
         self.pull = None
         self._taken = (pull.donor, pull.question)
-        if not link.following.has_missed:  # else the donor may have been past that record already
+        # a change missed during the snapshot may not have been included in it
+        if not link.following.has_missed:
             link.trouble = ""
             link.following.quarantine = 0
             link.following.handle(LinkEvent.COMPARED)
@@ -273,7 +288,10 @@ class AntiEntropy:
             self.declare(f"by a snapshot of node {pull.donor}, {pull.count} records")
 
     def verified(self, link: Link, root: int, now: int) -> None:
-        """A peer's beat says the sum of all it has: when ours is the same, nothing is missing."""
+        """Compare the root digest in a peer's heartbeat with the local one.
+
+        If they are equal, nothing is missing, so the next comparison is postponed.
+        """
         if self.replication.is_scanned and root == self.replication.digests.root:
             link.verified_at = now
             if link.following.quarantine:
@@ -282,10 +300,10 @@ class AntiEntropy:
             if link.following.state == LinkState.FOLLOWING:
                 link.following.compare_at = now + self.settings.pace.repair
 
-    # -- giving ------------------------------------------------------------------------------------
+    # -- serving snapshots -------------------------------------------------------------------------
 
     def on_ask(self, link: Link, frame: Frame, now: int, wall: int) -> None:
-        """A peer wants what it lacks: served from the next turn on, or told to come later."""
+        """Handle SYNC_ASK: queue the snapshot for the next iteration, or send SYNC_LATER."""
         ask = SyncAsk.decode(frame.body)
         serving = self.serving
         if serving is not None and serving.peer == link.peer:
@@ -293,7 +311,7 @@ class AntiEntropy:
                 self._send_again(link, serving)
                 return
             if ask.question > serving.question:
-                self.serving = None  # it has given up the one before
+                self.serving = None  # the peer abandoned its previous request
         busy = self._asked is not None and self._asked[0] != link.peer
         if self.serving is not None or busy or not self.replication.is_scanned:
             self.waiting[link.peer] = now + 2 * self.settings.pace.hello
@@ -304,7 +322,7 @@ class AntiEntropy:
         self._asked = (link.peer, ask)
 
     def _begin_serving(self, now: int) -> None:
-        """What differs is judged when all that changed here is in the sums."""
+        """Start the requested snapshot once the digests include all local changes."""
         if self._asked is None or not self.replication.is_drained:
             return
         peer, ask = self._asked
@@ -313,7 +331,7 @@ class AntiEntropy:
         self.serving = Serving(peer, ask.question, wanted, self.replication.disabled, now)
 
     def on_sync_ack(self, link: Link, frame: Frame, now: int, wall: int) -> None:
-        """How much of it has arrived."""
+        """Handle SYNC_ACK: release the acknowledged frames and retransmit after a gap."""
         ack = SyncAck.decode(frame.body)
         serving = self.serving
         if serving is None or serving.peer != link.peer or serving.question != ack.question:
@@ -337,7 +355,7 @@ class AntiEntropy:
         frames = serving.fill(self.replication.store, self.settings.snapshot_window)
         is_searching = serving.end is None and not serving.under_way
         if is_searching and now - serving.progress_at >= self.settings.pace.sync_silence // 5:
-            frames.append(serving.cut())  # lest both sides take a long search for silence
+            frames.append(serving.cut())  # so that a long scan does not time out on either side
         for number, body in frames:
             self.wire.send(link, FrameKind.SNAPSHOT, number, body)
             serving.sent_again_at = now
@@ -363,12 +381,15 @@ class AntiEntropy:
         self.wire.send(link, FrameKind.SNAPSHOT_END, serving.number, serving.end.encode())
 
     def load(self, now: int) -> int:
-        """Snapshots under way and asked for here: joiners look for the node with the least."""
+        """Return the number of snapshots that this node is serving or has deferred.
+
+        Joining nodes choose the donor with the lowest value.
+        """
         waiting = sum(until > now for until in self.waiting.values())
         return waiting + (self.serving is not None)
 
     def drop(self, peer: int) -> None:
-        """The peer is another incarnation, or gone."""
+        """Abort any snapshot exchange with a peer that has restarted or is gone."""
         if self.serving is not None and self.serving.peer == peer:
             self.serving = None
         if self._asked is not None and self._asked[0] == peer:

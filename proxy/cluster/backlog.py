@@ -1,7 +1,9 @@
-"""What changed here, in order: keys and not values, so that a hot record is sent once (R10).
+"""Replication backlog: the keys of recent local changes, in order (R10).
 
-A note is the table (u8), the key's length (u16) and the key. They are kept one behind the other, as
-bytes: a busy node notes a hundred thousand a second, and hardly ever has to look one up.
+It stores keys rather than values, so a frequently changed record is sent only once.
+
+An entry is the table ID (u8), the key length (u16) and the key. Entries are packed into byte arrays
+because a busy node adds 100,000 per second and rarely reads one back.
 """
 
 from __future__ import annotations
@@ -20,21 +22,24 @@ Note = tuple[int, bytes]  # table, key
 
 NOTE_HEAD = 3
 _HEAD = bytes(NOTE_HEAD)
-PAGE = 1_024  # notes of a page, and what comes at once with the last: gone through to find one
+PAGE = 1_024  # entries per page (the last batch may exceed it); a page is searched linearly
 
 
 class Backlog:
-    """The last `most` changes; a position is how many came before it, in this incarnation."""
+    """The most recent `most` local changes.
+
+    The position of a change is the number of changes before it in this node's current epoch.
+    """
 
     def __init__(self, most: int) -> None:
         self.most = most
         self.head = 0
-        self.tail = 0  # the oldest position that can still be followed from
+        self.tail = 0  # the oldest position from which a peer can resume
         self._pages: deque[bytearray] = deque()
-        self._starts: deque[int] = deque()  # the position of each page's first note
+        self._starts: deque[int] = deque()  # the position of each page's first entry
 
     def extend(self, notes: bytes, count: int) -> None:
-        """So many more; the oldest are forgotten when there are too many."""
+        """Append `count` encoded entries and discard the oldest ones beyond the capacity."""
         if not self._pages or self.head - self._starts[-1] >= PAGE:
             self._pages.append(bytearray())
             self._starts.append(self.head)
@@ -46,16 +51,16 @@ class Backlog:
             self._pages.popleft()
 
     def add(self, table: int, key: bytes) -> None:
-        """One more."""
+        """Append the entry for one changed record."""
         self.extend(note_of(table, key), 1)
 
     def skip(self) -> None:
-        """Some were never seen: nobody can follow from before this moment."""
+        """Record that changes were lost, so that no peer can resume from an earlier position."""
         self.add(0, b"")
         self.tail = self.head
 
     def since(self, position: int, limit: int) -> list[Note]:
-        """Up to `limit` changes from `position` on, which must not be before the tail."""
+        """Return up to `limit` changes starting at `position`, which must not precede `tail`."""
         if position < self.tail:
             raise IndexError(f"position {position} has left the backlog")
         found: list[Note] = []
@@ -69,14 +74,14 @@ class Backlog:
 
 
 def note_of(table: int, key: bytes) -> bytes:
-    """The bytes of a note."""
+    """Return the encoded backlog entry for a table and key."""
     draft = Draft()
     add_note(draft, table, key)
     return draft.take()
 
 
 def add_note(to: Draft, table: int, key: bytes) -> int:
-    """Write a note behind others."""
+    """Append an encoded backlog entry to the buffer `to`."""
     at = to.used
     to.add(_HEAD)
     p = to.room
@@ -87,7 +92,7 @@ def add_note(to: Draft, table: int, key: bytes) -> int:
 
 
 def notes_in(notes: bytes, skipped: int, limit: int) -> list[Note]:
-    """Up to `limit` of some notes, behind the first `skipped`."""
+    """Decode up to `limit` backlog entries, skipping the first `skipped`."""
     p = notes
     size = len(notes)
     at = 0

@@ -1,7 +1,7 @@
-"""What has changed at our edge and is told now: frames, filled record by record.
+"""Encoder that packs local changes into DATA frame bodies, one record at a time.
 
-A busy node tells a hundred thousand changes a second. Objects for each of them, kept until its
-frame is full, would cost more than everything else that is done with them.
+A busy node replicates 100,000 changes per second. Keeping an object per change until its frame is
+full would cost more than all other processing of the change.
 """
 
 from __future__ import annotations
@@ -21,9 +21,10 @@ from proxy.versions.record_codec import RecordCodec
 if not cython.compiled:
     from proxy.shm.words import put_u32, put_u64
 
-Batch = tuple[int, bytes, int, int, int]  # where it ends, body, its checksum, records, brief ones
+# end position, body, CRC-32, record count, delta record count
+Batch = tuple[int, bytes, int, int, int]
 
-_HEAD = bytes(12)  # what a batch begins with: the position it follows, and how many records
+_HEAD = bytes(12)  # batch header: the preceding position and the record count
 _COUNT_AT = 8
 _SAME_REST = SAME_REST
 _BATCH_RECORDS = bounds.BATCH_RECORDS
@@ -31,27 +32,27 @@ _BATCH_BYTES = bounds.BATCH_BYTES
 
 
 class ChangeEncoder:
-    """The changes of one turn: their batches by the position they follow, and their notes."""
+    """Encoder of the local changes of one loop iteration into batches and backlog entries."""
 
     def __init__(
         self, digests: Digests, forms: Mapping[int, RecordCodec], disabled: set[int]
     ) -> None:
         self.digests = digests
         self.forms = forms
-        self.disabled = disabled  # tables that nobody is told of
+        self.disabled = disabled  # tables that are not replicated
         self.batches: dict[int, Batch] = {}
-        self.count = 0  # of changes
-        self.start = 0  # the position of the first one
+        self.count = 0  # number of changes
+        self.start = 0  # backlog position of the first change
         self._notes = Draft()
         self._batch = Draft()
-        self._after = self._records = self._briefs = 0  # of the batch that is being filled
+        self._after = self._records = self._briefs = 0  # state of the open batch
         self._form: RecordCodec | None = None
         self._table = 0
         self._key = b""
         self._name = 0
 
     def begin(self, start: int) -> None:
-        """A new turn: its first change will have the position `start`."""
+        """Start a loop iteration whose first change has backlog position `start`."""
         self.batches.clear()
         self._notes.begin()
         self.count = 0
@@ -59,7 +60,7 @@ class ChangeEncoder:
         self._open()
 
     def name(self, table: int, key: bytes) -> int:
-        """Which record comes next. What is known of it is fetched while its state is read."""
+        """Select the next record, and prefetch its digest entry while the caller reads its body."""
         if self._form is None or table != self._table:
             self._form = self.forms[table]
             self._table = table
@@ -69,9 +70,10 @@ class ChangeEncoder:
         return 0
 
     def state(self, body: bytes | None) -> int:
-        """Its state, None when it is gone: told if it is news.
+        """Update the selected record's digest and encode `body` if the record has changed.
 
-        What ran out is told to nobody: each node's own clock sees to that.
+        `body` is None if the record no longer exists. Expiry is not replicated, because each node
+        expires records by its own clock.
         """
         form = self._form
         assert form is not None
@@ -82,7 +84,8 @@ class ChangeEncoder:
         rest = form.rest(body)
         found = self.digests.put(self._name, form.live, form.dead, rest)
         if found == _SAME_REST:
-            self._briefs += self._table not in self.disabled  # before its batch may be closed
+            # count it before the batch can be closed
+            self._briefs += self._table not in self.disabled
             self._tell(form.brief(body, rest))
         elif found:
             self._tell(body)
@@ -102,7 +105,7 @@ class ChangeEncoder:
         return 0
 
     def end(self) -> bytes:
-        """The turn is over; the notes of its changes, as a backlog keeps them."""
+        """Close the open batch and return this iteration's encoded backlog entries."""
         if self.start + self.count > self._after:
             self._close()
         return self._notes.take()
@@ -115,7 +118,7 @@ class ChangeEncoder:
         return 0
 
     def _close(self) -> int:
-        """The batch is full, or the turn is over."""
+        """Finish the open batch, store it in `batches` and open the next one."""
         upto = self.start + self.count
         p = self._batch.room
         put_u64(p, 0, self._after)

@@ -1,11 +1,13 @@
-"""One node's part in a cluster (R14): frames and the time in, frames out.
+"""The cluster protocol of one node, without I/O (R14): frames and time in, frames out.
 
-It knows no socket, no clock and no table. The order of its caller's duties is
+It uses no sockets, clocks or tables directly. The caller's loop must:
 
-    1. step() for each frame that came, 2. tick(), 3. send what ready() gives,
-    4. come back when a frame comes, when the change ring has news, or when tick() said.
+1. Call `Cluster.step` for each received frame.
+2. Call `Cluster.tick`.
+3. Send the frames that `Cluster.ready` returns.
+4. Wait for a frame, an entry in the change ring, or the time that `Cluster.tick` returned.
 
-`now` is a monotonic clock and `wall` the one on the wall, both in milliseconds.
+`now` is the monotonic clock and `wall` the wall clock, both in milliseconds.
 """
 
 from __future__ import annotations
@@ -31,14 +33,16 @@ from proxy.versions.hlc import HybridClock
 
 Handler = Callable[[Link, Frame, int, int], None]
 SWEEP_MS = 1_000
-AT_SYNCED = Beat._fields.index("synced")  # from there on a beat says how its node is
-LOOK_MS = 50  # between two looks at links and snapshots while anything is under way
-# What most frames are: they need no such look. A beat asks for it itself.
+# heartbeat fields from this index on describe the node's state
+AT_SYNCED = Beat._fields.index("synced")
+LOOK_MS = 50  # interval for checking links and snapshots while there is activity
+# The most common frames, which trigger no link check. The heartbeat handler schedules one if
+# needed.
 EVERYDAY = (FrameKind.DATA, FrameKind.ACK, FrameKind.BEAT)
 
 
 class Cluster:
-    """Everything that one node does for one cluster."""
+    """One node's state and protocol logic for one cluster."""
 
     def __init__(
         self,
@@ -67,13 +71,13 @@ class Cluster:
         self.sharing = Sharing(settings, self.wire, self.links, places)
         self.replication.has_places = places is not None
         self.enabled = True
-        self.is_calm = False  # there was nothing to do but beats, when it was looked at last
+        self.is_calm = False  # at the last check, only heartbeats were due
         self._beats = 0
         self._counts_told = 0
         self._look_at = self._beat_at = -1
-        # Between two beats at rest: at least four of them are due before silence means anything.
+        # Heartbeat interval while idle. At least four heartbeats fit into the failure timeout.
         self._resting_ms = max(pace.beat, min(3 * pace.beat // 2, pace.silence // 4))
-        self._patience_ms = 0  # how much longer than usual the next beat waits for a peer's
+        self._patience_ms = 0  # extra delay of the next heartbeat, to coincide with a peer's
         self._counts_at = self._refresh_at = self._sweep_at = -1
         self._handlers: dict[int, Handler] = {
             FrameKind.HELLO: self.replication.on_hello,
@@ -93,13 +97,13 @@ class Cluster:
         }
 
     def let_answer(self, kind: FrameKind, handler: Handler) -> None:
-        """Hand the frames of a kind to somebody else on this node."""
+        """Register a handler for the frames of one kind."""
         self._handlers[kind] = handler
 
     # -- frames in, frames out ---------------------------------------------------------------------
 
     def step(self, data: bytes, now: int, wall: int) -> None:
-        """One frame of the bus. Whatever is wrong with it is counted, and changes nothing."""
+        """Process one frame from the cluster bus. An invalid frame is counted and ignored."""
         try:
             frame = decode(data)
             self._route(frame, now, wall)
@@ -126,7 +130,7 @@ class Cluster:
             handler(link, frame, now, wall)
 
     def _relay(self, frame: Frame, now: int) -> None:
-        """Between two others, once and no further."""
+        """Relay a frame between two other nodes, over at most one hop."""
         known = frame.destination in self.links and frame.kind not in (
             FrameKind.BEAT,
             FrameKind.BYE,
@@ -137,7 +141,10 @@ class Cluster:
             self.wire.relay(frame)
 
     def _is_current(self, link: Link, frame: Frame) -> bool:
-        """Whether a peer's present incarnation says this: what an older one said means nothing."""
+        """Return False if the frame is from an earlier epoch (process run) of the peer.
+
+        A frame with a higher epoch resets the link, because the peer has restarted.
+        """
         if frame.epoch < link.following.epoch:
             return False
         if frame.epoch > link.following.epoch:
@@ -155,10 +162,10 @@ class Cluster:
         link.owes_ack = link.gap = False
         self.comparison.drop(link.peer)
         self.sharing.forget(link.peer)
-        self._counts_at = self._refresh_at = -1  # it has lost what we have told
+        self._counts_at = self._refresh_at = -1  # the peer has lost the counts sent earlier
 
     def ready(self) -> list[tuple[int, int, bytes]]:
-        """(next hop, channel, frame) of everything that has to leave now."""
+        """Return and clear the outgoing frames, as (next hop, channel, frame) tuples."""
         for link in self.links.values():
             self.replication.acknowledge(link)
         self.comparison.acknowledge()
@@ -166,14 +173,14 @@ class Cluster:
         return outbox
 
     def events(self) -> list[tuple[str, str]]:
-        """What happened since this was asked last, for the log."""
+        """Return and clear the pending log events."""
         events, self.wire.events = self.wire.events, []
         return events
 
-    # -- the time ----------------------------------------------------------------------------------
+    # -- timers ------------------------------------------------------------------------------------
 
     def tick(self, now: int, wall: int) -> int:
-        """What is due; when to come back at the latest."""
+        """Run the timers that are due and return the latest time to call this method again."""
         looks = now >= self._look_at
         if looks:
             for link in self.links.values():
@@ -193,7 +200,7 @@ class Cluster:
         return now if more else self.due()
 
     def _next_look(self, now: int) -> int:
-        """When to look at links and snapshots again, if no frame is about them."""
+        """Return the time of the next link and snapshot check, unless a frame triggers one."""
         self.is_calm = self._has_nothing_to_do()
         if not self.is_calm:
             return now + LOOK_MS
@@ -203,7 +210,7 @@ class Cluster:
         return max(now + LOOK_MS, min(wanted, default=now + SWEEP_MS))
 
     def _has_nothing_to_do(self) -> bool:
-        """But beats, until something happens."""
+        """Return True if only heartbeats need to be sent until the next event."""
         return (
             self.comparison.is_calm
             and self.replication.is_drained
@@ -212,13 +219,17 @@ class Cluster:
         )
 
     def due(self) -> int:
-        """When to come back at the latest, if no change here asks for it: asked after step()."""
+        """Return the next timer deadline, or -1 if changes can be sent now.
+
+        Call it after `step`. A local change can require an earlier wake-up.
+        """
         if self.replication.may_send():
             return -1
-        return min(self._look_at, self._beat_at, self._counts_at)  # places are due with counts
+        # quotas are processed together with counts
+        return min(self._look_at, self._beat_at, self._counts_at)
 
     def _watch(self, link: Link, now: int, wall: int) -> None:
-        """Whether there is a way to a peer, and what follows from it."""
+        """Update a link's next hop, and handle the peer going up or down."""
         takes_part = self.enabled and self.membership.is_enabled(link.peer)
         hop = self.membership.next_hop(link.peer, now) if takes_part else 0
         if hop != link.next_hop:
@@ -229,7 +240,7 @@ class Cluster:
         if hop and following.state == LinkState.DOWN:
             following.handle(LinkEvent.UP)
             following.ask_at = link.unanswered = 0
-            self._counts_at = self._refresh_at = -1  # it has not heard of our counts
+            self._counts_at = self._refresh_at = -1  # the peer has not received our counts
             self.wire.note("node up", f"node {link.peer}")
         elif not hop and following.state != LinkState.DOWN:
             following.handle(LinkEvent.LOST)
@@ -240,7 +251,7 @@ class Cluster:
             self.replication.greet(link, now, wall)
             self.replication.remind(link, now)
 
-    # -- beats -------------------------------------------------------------------------------------
+    # -- heartbeats --------------------------------------------------------------------------------
 
     def _beat(self, now: int, wall: int) -> None:
         beat_ms = self._resting_ms if self.is_calm else self.settings.pace.beat
@@ -267,16 +278,18 @@ class Cluster:
         if before is None or beat[AT_SYNCED:] != before[AT_SYNCED:]:
             self._look_at = -1
         if not self.membership.hears(link.peer, now):
-            self._look_at = -1  # it may not have noticed anything, and say the same as before
-            self._beat_at = now  # it learns at once that it is heard
+            # the peer may not have noticed the outage, so its state can be unchanged
+            self._look_at = -1
+            self._beat_at = now  # confirm two-way connectivity at once
         elif self.is_calm and self._beat_at - now < self._resting_ms - self.settings.pace.beat // 2:
-            self._beat_at = self._counts_at = now  # one waking for both, and the next time too
+            # align our heartbeats with the peer's to save a wake-up
+            self._beat_at = self._counts_at = now
             self._patience_ms = self.settings.pace.beat // 8
         self.membership.hear(link.peer, frame.epoch, beat, now, wall)
         if self.enabled:
             self.comparison.verified(link, beat.root, now)
         if self.is_calm and self._look_at > now:
-            self._look_at = self._next_look(now)  # silence counts anew
+            self._look_at = self._next_look(now)  # restart the failure timeout
         lead_ms = self.membership.lead_ms(link.peer, self.settings.max_lead_ms)
         for name, epoch, holder in beat.tags:
             if self.tags.hear(name, epoch, holder, wall, lead_ms):
@@ -290,35 +303,35 @@ class Cluster:
             self.sharing.stopped(link.peer)
 
     def leave(self, idle: bool = False) -> None:
-        """Say good-bye: the peers need not wait for our silence. The last thing before the end.
+        """Send BYE at shutdown, so that peers need not wait for the heartbeat timeout.
 
-        `idle`: no worker is left that could bring a call to a gateway.
+        `idle` means that no worker is left that could route a call to a gateway.
         """
         self.wire.leave(tuple(self.links), bytes((idle,)))
 
     # -- tags, counts, administration --------------------------------------------------------------
 
     def activate(self, name: str, now: int, wall: int) -> int:
-        """Make this node the one that acts for a tag (clusterer_shtag_set_active)."""
+        """Make this node active for a sharing tag (clusterer_shtag_set_active)."""
         epoch = self.tags.activate(name, wall)
         self._tell_tags(now, f"{name} is active here since {epoch}")
         return epoch
 
     def step_down(self, name: str, now: int, wall: int) -> int:
-        """This node has lost what made it active for a tag."""
+        """Make this node backup for a sharing tag and return the tag's epoch."""
         epoch = self.tags.step_down(name, wall)
         self._tell_tags(now, f"{name} is backup here since {epoch}")
         return epoch
 
     def _tell_tags(self, now: int, text: str) -> None:
         self.wire.note("sharing tag changed", text)
-        self._beat_at = now  # the peers hear of it at the next tick
+        self._beat_at = now  # announce it at the next tick
 
     def _tell_counts(self, now: int) -> None:
         pace = self.settings.pace
         self._counts_at = now + pace.counts
         if self.is_calm and not self.counts.own:
-            self._counts_at = max(self._counts_at, self._beat_at)  # both at one waking
+            self._counts_at = max(self._counts_at, self._beat_at)  # send both in one wake-up
         if now >= self._sweep_at:
             self._sweep_at = now + SWEEP_MS
             self.counts.sweep(now)
@@ -340,7 +353,7 @@ class Cluster:
             self.wire.tallies["counts_refused"] += refused
 
     def set_peers(self, peers: tuple[int, ...], priorities: dict[int, int]) -> None:
-        """Who belongs to the cluster now (clusterer_reload, clusterer_remove_node)."""
+        """Replace the list of cluster peers (clusterer_reload, clusterer_remove_node)."""
         for peer in [each for each in self.links if each not in peers]:
             self.comparison.drop(peer)
             self.counts.drop(peer)
@@ -353,7 +366,7 @@ class Cluster:
         self._look_at = self._beat_at = -1
 
     def compare_now(self, now: int) -> bool:
-        """Compare with every node in reach (ul_cluster_sync); False when there is none."""
+        """Resynchronize with all reachable peers (ul_cluster_sync); return False if none."""
         reached = False
         for link in self.links.values():
             if link.following.takes_changes:
@@ -364,20 +377,21 @@ class Cluster:
         return reached
 
     def set_enabled(self, enabled: bool) -> None:
-        """Take this node out of the cluster, or back (clusterer_set_status)."""
+        """Enable or disable this node's participation in the cluster (clusterer_set_status)."""
         self.enabled = enabled
         self._look_at = self._beat_at = -1
 
     def set_seed(self, seed: bool) -> None:
-        """Whether this node may begin with what it has: its row may say another thing by now."""
+        """Set whether this node is a seed, because its database row can change at runtime."""
         self.settings = self.comparison.settings = replace(self.settings, seed=seed)
 
     def set_capability(self, table: int, enabled: bool, now: int) -> None:
-        """Neither send nor take a table's changes, or do so again (clusterer_set_cap_status)."""
+        """Enable or disable replication of a table, both ways (clusterer_set_cap_status)."""
         disabled = self.replication.disabled
         if enabled and table in disabled:
             disabled.discard(table)
-            self.replication.backlog.skip()  # what was left out: peers have to compare as well
+            # changes were omitted, so the peers must resynchronize too
+            self.replication.backlog.skip()
             self.replication.compare(now)
         elif not enabled:
             disabled.add(table)

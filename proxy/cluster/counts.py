@@ -1,8 +1,8 @@
-"""Counts that several nodes share: calls per profile, requests per rate-limit pipe.
+"""Cluster-wide counts: calls per dialog profile and requests per rate-limit pipe.
 
-A node tells its own counts as they are, never as plus or minus one, so nothing can drift and
-nothing goes below zero. The cluster's count is the sum over nodes. What a node has not repeated for
-ten seconds is no longer counted (OpenSIPS' repl_prof_timeout); a new incarnation begins at nothing.
+Each node sends absolute values, never increments, so counts cannot drift or become negative. The
+cluster's count is the sum over all nodes. A count that is not refreshed for ten seconds expires
+(OpenSIPS' repl_prof_timeout), and a restarted node begins at zero.
 """
 
 from __future__ import annotations
@@ -22,28 +22,30 @@ Told = tuple[int, int, bytes]  # node, kind, name
 
 @dataclass(slots=True)
 class _Slot:
-    """One peer's counts: name to (count, stamp, heard at)."""
+    """One peer's counts, as a map from name to (count, sequence number, receive time)."""
 
     epoch: int = 0
     counts: dict[Name, tuple[int, int, int]] = field(default_factory=dict)
 
 
 class Counts:
-    """This node's counts, and what its peers said of theirs."""
+    """This node's shared counts and the latest counts received from each peer."""
 
     def __init__(self, expire_ms: int) -> None:
         self.expire_ms = expire_ms
         self.own: dict[Name, int] = {}
-        self.disabled: set[int] = set()  # kinds an operator took out
+        self.disabled: set[int] = set()  # kinds disabled by an operator
         self._changed: dict[Name, int] = {}
-        self._gone: set[Name] = set()  # not ours any more; told once more, as a frame may get lost
+        # counts that fell to zero; sent once more in case a frame is lost
+        self._gone: set[Name] = set()
         self._slots: dict[int, _Slot] = {}
-        # What peers have said since anybody asked, in order: new counts, and old ones once more.
+        # Peer counts received since the last poll, in order: changed values, and unchanged
+        # refreshes.
         self._news: dict[Told, None] = {}
         self._repeats: dict[Told, None] = {}
 
     def put(self, kind: int, name: bytes, count: int) -> None:
-        """Our own count is this now."""
+        """Set one of this node's counts."""
         if count < 0:
             raise ValueError("a count is never below zero")
         if kind in self.disabled:
@@ -58,13 +60,13 @@ class Counts:
         self._changed[kind, name] = count
 
     def changed(self) -> list[tuple[int, bytes, int]]:
-        """What changed since this was asked last."""
+        """Return the local counts that have changed since the last call."""
         found = [(kind, name, count) for (kind, name), count in self._changed.items()]
         self._changed.clear()
         return found
 
     def all_own(self) -> list[tuple[int, bytes, int]]:
-        """Everything of ours, and what has gone since this was asked last."""
+        """Return all local counts, including those that fell to zero since the last call."""
         told = {**dict.fromkeys(self._gone, 0), **self.own}
         self._changed.clear()
         self._gone.clear()
@@ -73,9 +75,9 @@ class Counts:
     def hear(
         self, node: int, epoch: int, stamp: int, told: list[tuple[int, bytes, int]], now: int
     ) -> int:
-        """A peer's counts of incarnation `epoch`; the higher stamp is the later.
+        """Store the counts that a peer sent in `epoch`; a higher `stamp` is newer.
 
-        For how many there was no room.
+        Return the number of counts dropped because the per-node limit was reached.
         """
         slot, refused = self._slots.setdefault(node, _Slot(epoch)), 0
         if epoch < slot.epoch:
@@ -98,7 +100,7 @@ class Counts:
         return refused
 
     def set_enabled(self, kind: int, enabled: bool) -> None:
-        """Neither tell nor take counts of a kind, or do so again (clusterer_set_cap_status)."""
+        """Enable or disable sharing of one kind of count (clusterer_set_cap_status)."""
         if enabled:
             self.disabled.discard(kind)
             return
@@ -109,12 +111,12 @@ class Counts:
             self._forget(node, [told for told in slot.counts if told[0] == kind])
 
     def drop(self, node: int) -> None:
-        """A node has left, or another acts for its calls: its counts end at once."""
+        """Discard a node's counts because it has left or another node now handles its calls."""
         if node in self._slots:
             self._forget(node, list(self._slots[node].counts))
 
     def sweep(self, now: int) -> None:
-        """Forget what was not repeated in time."""
+        """Discard the peer counts that were not refreshed in time."""
         for node, slot in self._slots.items():
             over = [n for n, told in slot.counts.items() if now - told[2] >= self.expire_ms]
             self._forget(node, over)
@@ -126,7 +128,7 @@ class Counts:
             self._news[node, kind, name] = None
 
     def take_news(self, limit: int, now: int) -> list[tuple[int, int, bytes, int]]:
-        """(node, kind, name, count) of what peers have said, at most `limit`, what is new first."""
+        """Return up to `limit` received counts as (node, kind, name, count), changes first."""
         found: list[tuple[int, int, bytes, int]] = []
         for news in (self._news, self._repeats):
             for told in list(islice(news, limit - len(found))):
@@ -135,12 +137,12 @@ class Counts:
         return found
 
     def of(self, node: int, kind: int, name: bytes, now: int) -> int:
-        """A peer's count, 0 when it is not known or too old."""
+        """Return a peer's count, or 0 if it is unknown or has expired."""
         slot = self._slots.get(node)
         told = slot.counts.get((kind, name)) if slot is not None else None
         return told[0] if told is not None and now - told[2] < self.expire_ms else 0
 
     def total(self, kind: int, name: bytes, now: int) -> int:
-        """The cluster's count."""
+        """Return the sum of a count over this node and all peers."""
         peers = sum(self.of(node, kind, name, now) for node in self._slots)
         return self.own.get((kind, name), 0) + peers

@@ -1,8 +1,8 @@
-"""What nodes tell each other of gateways; the table outlives the server.
+"""Replicated gateway state, in a shared table that survives a server restart.
 
-A record's key is the kind of fact, a zero byte and what it is about; its body one of merge.py. The
-later word wins, whichever node said it. Whether a gateway answers is a fact for each site: a
-carrier that one data centre cannot reach may serve the other well.
+A record's key is the kind of state, a zero byte and the subject; its body has the format of
+merge.py. The last write wins, whichever node made it. Gateway health is stored per site, because a
+carrier that is unreachable from one data centre may work from another.
 """
 
 from __future__ import annotations
@@ -18,34 +18,34 @@ from proxy.shm.destination_table import DestinationTable
 from proxy.shm.in_parts import in_parts
 from proxy.versions.hlc import HybridClock
 
-# Kinds of facts.
-FOUND: Final = b"found"  # site, gateway: a byte, 0 when it answers, and why it does not
-WANTED: Final = b"wanted"  # gateway: whether its operator wants it used, and what was said before
-SITE: Final = b"site"  # node: the site it stands in
+# Kinds of state records.
+FOUND: Final = b"found"  # per site and gateway: one byte (0 = up), then the reason why it is down
+WANTED: Final = b"wanted"  # per gateway: whether the operator enabled it, and the earlier setting
+SITE: Final = b"site"  # per node: the name of its site
 
 ATTEMPTS: Final = 64
 SCANNED_AT_ONCE: Final = 500
-TOMBSTONE_S: Final = 600  # how long one is kept at least, then asked about
+TOMBSTONE_S: Final = 600  # minimum age of a tombstone before it is considered for removal
 NEVER: Final = 0xFFFF_FFFF_FFFF_FFFF
 FORM: Final = merge.WholeForm()
 
 
 class Fact(NamedTuple):
-    """One fact as it was told last."""
+    """The latest value of one replicated gateway state record."""
 
     about: tuple[bytes, ...]
     payload: bytes
-    node: int  # that said so
+    node: int  # the node that wrote it
     version: int
 
     @property
     def at_ms(self) -> int:
-        """When that was."""
+        """The wall clock time of the write, in milliseconds."""
         return self.version >> 16
 
 
 class Destinations:
-    """What one process reads, and tells, in the table that all share."""
+    """One process's access to the shared, replicated table of gateway state."""
 
     def __init__(self, table: DestinationTable, node: int, clock: HybridClock) -> None:
         self.table = table
@@ -53,21 +53,24 @@ class Destinations:
         self.clock = clock
 
     def tell(self, kind: bytes, about: bytes, payload: bytes, now_ms: int) -> bool:
-        """Say something; False when that was known. TableFull changes nothing."""
+        """Write a state record; return False if it already had this value.
+
+        If `TableFull` is raised, nothing has changed.
+        """
         return self._write(key_of(kind, about), payload[: bounds.DESTINATION_REASON_BYTES], now_ms)
 
     def forget(self, kind: bytes, about: bytes, now_ms: int) -> bool:
-        """Take back what was said; False when nothing was."""
+        """Replace a state record with a tombstone; return False if there was no record."""
         return self._write(key_of(kind, about), None, now_ms)
 
     def look(self, kind: bytes, about: bytes) -> Fact | None:
-        """What is known of something."""
+        """Return the state record of one kind for a subject, or None if there is none."""
         key = key_of(kind, about)
         body = self.table.snapshot(key)[0]
         return None if body is None else read(key, body)
 
     def all(self, kind: bytes) -> Iterator[Fact]:
-        """Everything of one kind."""
+        """Yield all state records of one kind."""
         for records in in_parts(self.table.scan, SCANNED_AT_ONCE):
             for key, body in records:
                 found = read(key, body) if key.startswith(kind + b"\0") else None
@@ -92,12 +95,12 @@ class Destinations:
 
 
 def key_of(kind: bytes, about: bytes) -> bytes:
-    """The key of a fact."""
+    """Return the table key of a gateway state record."""
     return kind + b"\0" + about[: bounds.DESTINATION_URI_BYTES]
 
 
 def read(key: bytes, body: bytes) -> Fact | None:
-    """A record; None for a tombstone, and for what makes no sense."""
+    """Decode a gateway state record; return None for a tombstone or a malformed body."""
     payload = merge.payload_of(body) if FORM.sound(body) else None
     if payload is None:
         return None
@@ -106,7 +109,10 @@ def read(key: bytes, body: bytes) -> Fact | None:
 
 
 def commit(table: DestinationTable, key: bytes, stamp: int, body: bytes | None) -> bool:
-    """Put a body, or none, in place of the one that `stamp` names (Table.commit)."""
+    """Replace the record that `stamp` identifies with `body`, or delete it if `body` is None.
+
+    Return False if the record has changed in the meantime (see `Table.commit`).
+    """
     if body is None:
         return table.commit(key, stamp, None, 0, 0)
     if merge.payload_of(body) is not None:
@@ -116,7 +122,7 @@ def commit(table: DestinationTable, key: bytes, stamp: int, body: bytes | None) 
 
 
 def sweep(table: DestinationTable, now_s: int, before: int) -> int:
-    """Drop the tombstones with versions below `before`; how many there were."""
+    """Delete the tombstones with versions below `before` and return their number."""
     dropped = 0
     for keys in in_parts(partial(table.due, now_s), SCANNED_AT_ONCE):
         for key in keys:

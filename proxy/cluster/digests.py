@@ -1,29 +1,32 @@
-"""Digests: what this node holds as 4096 sums, each kept up to date by one addition per change.
+"""Anti-entropy digests: 4096 bucket checksums over all replicated records of this node.
 
-The sum of a bucket is over the keys of its records, what is live in them and their tombstones, in
-any order. Two nodes with the same sums hold the same; a bucket whose sums differ is sent whole.
-Tombstones count because a node that lacks one is not safe from what it deletes. Nodes forget them
-at slightly different times, and then send them to each other in vain for a moment.
+A bucket's checksum covers the keys, live parts and tombstones of its records, in any order. Each
+change costs one subtraction and one addition. Two nodes with equal checksums hold the same data; a
+bucket whose checksums differ is sent in full.
 
-The hash of a key is FNV-1a (64 bits) of its bytes, begun with offset basis XOR mix(table), then
-mixed. `mix(x)` is the end of MurmurHash3: `x ^= x >> 33; x *= 0xFF51AFD7ED558CCD; x ^= x >> 33; x
-*= 0xC4CEB9FE1A85EC53; x ^= x >> 33`. The low 12 bits are the bucket. All arithmetic is modulo
-2^64.
+Tombstones are included because a node that lacks one could bring the deleted record back. Nodes
+discard tombstones at slightly different times, which briefly causes unnecessary transfers.
 
-The hash of longer bytes, of strings and bodies: `h = 0xCBF29CE484222325 ^ length`; for each eight
-bytes as a number `h = (h ^ number) * 0xFF51AFD7ED558CCD; h ^= h >> 32`; at the end `mix(h ^
-number)` of those that are left, 0 when none is.
+The hash of a key is the 64-bit FNV-1a of its bytes, started with the offset basis XOR `mix(table)`,
+and then mixed. Its low 12 bits select the bucket. All arithmetic is modulo 2^64. `mix(x)` is the
+MurmurHash3 finalizer:
 
-    stamp of a binding      n = FNV-1a of its name (contact, or instance in lower case, 0, reg-id
-        in decimal)
-                            mix(mix(version ^ n ^ mix(expires << 32 | CSeq)) ^ origin ^ n)
-    stamp of another body   c = CRC-32 of the body; mix(mix(version ^ c) ^ origin ^ c)
-    live, dead              the sums of the stamps of its live parts and of its tombstones
-    sum of a record         mix(hash ^ live ^ mix(dead)); a record that is not there adds 0
-    sum of a bucket, root   the sum over its records; the sum over all buckets
+    x ^= x >> 33; x *= 0xFF51AFD7ED558CCD; x ^= x >> 33; x *= 0xC4CEB9FE1A85EC53; x ^= x >> 33
 
-Each change costs one subtraction and one addition. Tombstones count: a node without one is not
-safe from what it deletes.
+Longer data (strings and bodies) is hashed as follows:
+
+    h = 0xCBF29CE484222325 ^ length
+    for each 8 bytes, as a number:  h = (h ^ number) * 0xFF51AFD7ED558CCD; h ^= h >> 32
+    result = mix(h ^ the remaining bytes as a number, or 0 if none remain)
+
+Fingerprints and checksums:
+
+    binding       n = FNV-1a of its name (contact, or lower-case instance, 0, decimal reg-id)
+                  mix(mix(version ^ n ^ mix(expires << 32 | CSeq)) ^ origin ^ n)
+    other body    c = CRC-32 of the body; mix(mix(version ^ c) ^ origin ^ c)
+    live, dead    sums of the fingerprints of a record's live parts and of its tombstones
+    record        mix(hash ^ live ^ mix(dead)); 0 for an absent record
+    bucket, root  sum over the bucket's records; sum over all buckets
 """
 
 from __future__ import annotations
@@ -42,39 +45,39 @@ if not cython.compiled:
 
 BUCKETS = 4096
 SUMS_BYTES = 8 * BUCKETS
-NEWS = 1  # what note() finds: the record is another
-SAME_REST = 2  # it is, but what its last teller called the rest of it is not
+NEWS = 1  # result of `Digests.note`: the record has changed
+SAME_REST = 2  # it has changed, but its static part is the same as when it was last sent
 _NEWS = NEWS
 _SAME_REST = SAME_REST
 _BUCKET_MASK = BUCKETS - 1
-_ALL = 0xFFFFFFFFFFFFFFFF  # a literal as large would be a Python number when compiled
+_ALL = 0xFFFFFFFFFFFFFFFF  # a literal this large would be compiled to a Python int
 
 
 def hash_bytes(data: bytes, start: int) -> int:
-    """FNV-1a of some bytes behind a number, mixed.
+    """Return the mixed FNV-1a hash of `data`, seeded with `start`.
 
-    The number is spread over all bits first: FNV would take it for a change of the first byte.
+    The seed is mixed first, because FNV would otherwise treat it like a change of the first byte.
     """
     return mix(fnv1a(data, mix(start)))
 
 
 def part_stamp(identity: int, version: int, origin: int) -> int:
-    """The 64-bit stamp of one part of a record: changes whenever its version does."""
+    """Return the 64-bit fingerprint of one part of a record, which changes with its version."""
     return mix(mix(version ^ identity) ^ origin ^ identity)
 
 
 def bucket_of(table: int, key: bytes) -> int:
-    """The bucket of a key."""
+    """Return the digest bucket of a key."""
     return hash_bytes(key, table) & _BUCKET_MASK
 
 
 def record_sum(key_hash: int, live: int, dead: int) -> int:
-    """What a record adds to the sum of its bucket; one that is not there adds nothing."""
+    """Return a record's contribution to its bucket's checksum, or 0 for an absent record."""
     return mix(key_hash ^ live ^ mix(dead)) if live or dead else 0
 
 
 class Digests:
-    """The sums of one node's records, with what is known of each."""
+    """Bucket checksums over one node's records, and the fingerprints of each record."""
 
     def __init__(self) -> None:
         self._sums = bytearray(SUMS_BYTES)  # little-endian
@@ -83,26 +86,27 @@ class Digests:
         self._dead: dict[int, int] = {}  # only of records with tombstones
 
     def note(self, table: int, key: bytes, live: int, dead: int, rest: int = 0) -> int:
-        """Take in what a record is now (0, 0: gone); whether that is news, NEWS or SAME_REST.
+        """Store a record's current fingerprints (both 0 if it is gone) and update the checksums.
 
-        A rest other than 0 is of a state that every peer is told.
+        Return 0 if nothing changed, otherwise `NEWS` or `SAME_REST`. Pass a nonzero `rest`, the
+        hash of the record's static part, only for a state that is sent to every peer.
         """
         return self.put(hash_bytes(key, table), live, dead, rest)
 
     def warm(self, name: int) -> int:
-        """Ask for the memory of what is known under the hash of a key."""
+        """Prefetch the fingerprint entry for a key hash into the CPU cache."""
         self._live.warm(name)
         return 0
 
     def expect(self, records: Sequence[Record]) -> int:
-        """The same for records that are taken in next."""
+        """Prefetch the fingerprint entries of records that are about to be updated."""
         for record in records:
             table, key, _ = record
             self._live.warm(hash_bytes(key, table))
         return 0
 
     def put(self, name: int, live: int, dead: int, rest: int) -> int:
-        """Take in what the record with this hash of its key is now, as note() does."""
+        """Update a record's fingerprints by key hash; the result is as for `Digests.note`."""
         stamps = self._live
         at = stamps.find(name)
         old_live = stamps.value_at(at)
@@ -123,12 +127,12 @@ class Digests:
         return found
 
     def knows(self, table: int, key: bytes, live: int, dead: int) -> bool:
-        """Whether a record is as it was when it was last taken in."""
+        """Return True if the stored fingerprints of a record equal `live` and `dead`."""
         name = hash_bytes(key, table)
         return self._live.get(name) == live and self._dead.get(name, 0) == dead
 
     def learn(self, forms: Mapping[int, RecordCodec], records: Sequence[Record]) -> None:
-        """Take in some records; not every peer has been told."""
+        """Update the digests with records that not every peer has received."""
         for record in records:
             table, key, body = record
             form = forms[table]
@@ -137,21 +141,21 @@ class Digests:
 
     @property
     def sums(self) -> bytes:
-        """The sums of all buckets, as little-endian numbers of 64 bits."""
+        """The checksums of all buckets, as little-endian 64-bit integers."""
         return bytes(self._sums)
 
     @property
     def count(self) -> int:
-        """How many records have something live."""
+        """The number of records that have a live part."""
         return self._live.count
 
     @property
     def tombstones(self) -> int:
-        """How many records have a tombstone."""
+        """The number of records that contain a tombstone."""
         return len(self._dead)
 
     def differing(self, sums: bytes) -> bytes:
-        """One byte per bucket: 1 where `sums` are not ours."""
+        """Return one byte per bucket: 1 where `sums` differs from the local checksum, else 0."""
         if len(sums) != SUMS_BYTES:
             raise ValueError(f"sums of {len(sums)} bytes")
         p = self._sums
@@ -163,7 +167,7 @@ class Digests:
         return bytes(found)
 
     def clear(self) -> None:
-        """Forget everything, before all is read again."""
+        """Reset all digests before a full rescan."""
         self._sums = bytearray(SUMS_BYTES)
         self.root = 0
         self._live = Stamps()

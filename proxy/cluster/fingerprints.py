@@ -1,7 +1,8 @@
-"""What is known of very many records: a 64-bit number to two others, in 24 bytes each.
+"""Compact hash table from a record's key hash to two 64-bit values, 24 bytes per entry.
 
-Cells of an open hash table: the name, 0 for a free cell, the value, which is never 0, and the rest.
-The names are hashes already. A dictionary would take six times as much memory, and twice the time.
+It uses open addressing. A cell holds the key hash (0 if the cell is free), the record's fingerprint
+(never 0) and the hash of its static part. A dict would need six times the memory and twice the
+time.
 """
 
 from __future__ import annotations
@@ -12,11 +13,11 @@ if not cython.compiled:
     from proxy.shm.words import get_u64, put_u64, warm
 
 CELL = 24
-LEAST = 64  # cells
+LEAST = 64  # initial number of cells
 
 
 class Stamps:
-    """Names to values; a value of 0 is none."""
+    """Hash table from key hashes to record fingerprints; a value of 0 means absent."""
 
     def __init__(self) -> None:
         self.count = 0
@@ -24,25 +25,25 @@ class Stamps:
         self._cells = bytearray(CELL * LEAST)
 
     def get(self, name: int) -> int:
-        """The value of a name, 0 where there is none."""
+        """Return the value for a key hash, or 0 if there is none."""
         return self.value_at(self.find(name))
 
     def put(self, name: int, value: int, rest: int = 0) -> None:
-        """Give a name a value and a rest; a value of 0 takes it away."""
+        """Store a value and a static-part hash for a key hash; a value of 0 deletes the entry."""
         self.put_at(self.find(name), name, value, rest)
 
     def value_at(self, at: int) -> int:
-        """The value in the cell that find() has found."""
+        """Return the value in the cell at an offset returned by `find`."""
         p = self._cells
         return get_u64(p, at + 8)
 
     def rest_at(self, at: int) -> int:
-        """The rest in that cell."""
+        """Return the static-part hash in the cell at an offset returned by `find`."""
         p = self._cells
         return get_u64(p, at + 16)
 
     def put_at(self, at: int, name: int, value: int, rest: int) -> None:
-        """Put into the cell that find() has found for `name`; a value of 0 empties it."""
+        """Write the cell that `find` returned for `name`; a value of 0 deletes the entry."""
         p = self._cells
         if value == 0:
             if get_u64(p, at):
@@ -58,9 +59,9 @@ class Stamps:
             self._grow()
 
     def find(self, name: int) -> int:
-        """Where the cell of a name is, or the free one where it would be."""
+        """Return the offset of a key hash's cell, or of the free cell where it belongs."""
         p = self._cells
-        name = name if name else 1  # one hash in 2^64
+        name = name if name else 1  # 0 marks a free cell; this affects one hash in 2^64
         index = name & self._mask
         at = CELL * index
         while get_u64(p, at) != 0 and get_u64(p, at) != name:
@@ -69,14 +70,14 @@ class Stamps:
         return at
 
     def warm(self, name: int) -> int:
-        """Ask for the memory of a name's cell: it comes while something else is done."""
+        """Prefetch the cell of a key hash into the CPU cache."""
         at = CELL * (name & self._mask)
         warm(self._cells, at)
-        warm(self._cells, at + CELL - 1)  # some lie across two lines of the cache
+        warm(self._cells, at + CELL - 1)  # some cells span two cache lines
         return 0
 
     def _free(self, at: int) -> None:
-        """Empty a cell, and close the gap in front of what was put behind it."""
+        """Clear a cell and shift later entries back to keep their probe sequences intact."""
         p = self._cells
         hole = at // CELL
         index = hole
@@ -85,7 +86,7 @@ class Stamps:
             name = get_u64(p, CELL * index)
             if name == 0:
                 break
-            # What belongs at or before the hole moves into it; anything else is where it must be.
+            # Move an entry into the hole if its home cell is at or before the hole.
             if ((index - name) & self._mask) >= ((index - hole) & self._mask):
                 _copy(p, CELL * hole, p, CELL * index)
                 hole = index
@@ -107,6 +108,6 @@ class Stamps:
 
 
 def _copy(to: bytearray, at: int, cells: bytearray, cell: int) -> None:
-    """One cell as another."""
+    """Copy the cell at offset `cell` of `cells` to offset `at` of `to`."""
     for word in range(0, CELL, 8):
         put_u64(to, at + word, get_u64(cells, cell + word))

@@ -1,45 +1,44 @@
-"""Frames between nodes: a header of 44 bytes, a body, and the records inside.
+"""Cluster bus frame format: a 44-byte header, a body, and the records in the body.
 
-All numbers are little-endian. Whatever is wrong with a frame is found here, before anybody acts
-on it; what follows the fields we know is skipped, so that two versions can share a cluster.
+All integers are little-endian. Unknown trailing fields are skipped, so that two software versions
+can share a cluster.
 
     0   u16     0x5053
-    2   u8      version of the sender's protocol, 1
+    2   u8      the sender's protocol version, 1
     3   u8      kind
-    4   u16     bytes of the header, 44. A later version may have a longer one: skip to the body
+    4   u16     header length, 44; a later version may use a longer header
     6   u16     cluster
-    8   u16     sender, not 0: the node that made the frame
+    8   u16     sender, not 0: the node that created the frame
     10  u16     destination
-    12  u8      hops: how many nodes have passed it on
+    12  u8      hops: the number of nodes that have relayed it
     13  u8, u16 zero
-    16  u32     bytes of the body
-    20  u64     epoch of the sender, not 0
-    28  u64     sequence: what it counts depends on the kind
-    36  u32     CRC-32 (as zlib has it) of the body
+    16  u32     body length
+    20  u64     the sender's epoch, not 0
+    28  u64     sequence; its meaning depends on the kind
+    36  u32     CRC-32 (zlib) of the body
     40  u32     CRC-32 of bytes 0 to 39
 
-A frame is at most 1,048,576 bytes. One that is shorter than its header, has another length than
-it says, another magic, or a wrong checksum is dropped and counted (`bad_frames`), and so is one
-from an unknown node or cluster. Unknown kinds are dropped and counted apart. What follows the
-fields of a body that are given here is skipped. A whole frame is checked, with every length and
-every record in it, before anything is done with any part of it.
+A frame has at most 1,048,576 bytes. It is dropped and counted (`bad_frames`) if it is shorter than
+its header, has a wrong length, magic number or checksum, or comes from an unknown node or cluster.
+Unknown kinds are dropped and counted separately. The whole frame, including every length and
+record, is validated before any part is processed.
 
 A frame whose epoch is lower than one already seen from its sender is dropped (`stale_frames`). A
-higher one begins the peer anew: its position is 0, what we sent it is forgotten, and it has to be
-greeted again.
+higher epoch means that the peer has restarted: its position is reset to 0, the send state is
+discarded, and the HELLO handshake is repeated.
 
-A node that gets a frame for another destination sends it there if hops is 0 and both hear each
-other, with hops 1 and the checksum made anew; otherwise it drops it. Beats and BYE are never
-relayed. So one broken link of three nodes costs a hop and nothing else. `rerouting = false`
-switches it off.
+A node relays a frame for another destination if hops is 0 and it has two-way connectivity with that
+destination. It sets hops to 1 and recomputes the checksum. Otherwise it drops the frame. Heartbeats
+and BYE are never relayed. One broken link among three nodes therefore costs only an extra hop.
+`rerouting = false` disables relaying.
 
-DATA and SNAPSHOT hold records: `u32` how many (at most 4096), then each
+DATA and SNAPSHOT carry records: a `u32` count (at most 4096), then for each record:
 
-    0   u32 bytes of this record, these included
+    0   u32 record length, including this header
     4   u8  table
     5   u8  zero
-    6   u16 bytes of the key (at most 1024)
-    8   u32 bytes of the body (at most 262,144)
+    6   u16 key length (at most 1024)
+    8   u32 body length (at most 262,144)
     12      key, body, and fields of later versions
 """
 
@@ -63,16 +62,17 @@ HEADER_BYTES = 44
 RECORD_HEAD = 12
 _RECORD_ROOM = bytes(RECORD_HEAD)
 Record = tuple[int, bytes, bytes]  # table, key, body
-HEADER = Struct("<HBBHHHHBBHIQQII")  # the last two: sums of the body and of what stands before
+# the last two fields are the CRC-32 of the body and of the header
+HEADER = Struct("<HBBHHHHBBHIQQII")
 
-# Compiled, these are C numbers.
+# Cython compiles these to C constants.
 MOST_RECORDS = bounds.FRAME_RECORDS
 LONGEST_KEY = bounds.REPLICA_KEY_BYTES
 LONGEST_BODY = bounds.REPLICA_BODY_BYTES
 
 
 class Frame:
-    """A frame as it was read: who says it, to whom, in which incarnation, and what."""
+    """A decoded cluster bus frame: kind, sender, destination, epoch, sequence and body."""
 
     __slots__ = ("body", "cluster", "destination", "epoch", "hops", "kind", "sender", "sequence")
 
@@ -102,7 +102,7 @@ class Frame:
 
 
 def encode(frame: Frame, body_sum: int = -1) -> bytes:
-    """The bytes of a frame; `body_sum` is the body's checksum when it is known already."""
+    """Serialize a cluster frame. Pass `body_sum` if the body's CRC-32 is already known."""
     head = HEADER.pack(
         MAGIC,
         VERSION,
@@ -124,7 +124,7 @@ def encode(frame: Frame, body_sum: int = -1) -> bytes:
 
 
 def decode(data: bytes) -> Frame:
-    """The frame in these bytes; BadFrame when it is none."""
+    """Parse and validate a cluster frame; raise `BadFrame` if it is malformed."""
     size = len(data)
     if not HEADER_BYTES <= size <= bounds.FRAME_BYTES:
         raise BadFrame(f"a frame of {size} bytes")
@@ -146,7 +146,7 @@ def decode(data: bytes) -> Frame:
 
 
 def encode_records(head: bytes, records: list[Record]) -> bytes:
-    """A body: `head`, how many records, and each (table, key, body)."""
+    """Return a frame body made of `head`, the record count and each (table, key, body)."""
     draft = Draft()
     draft.add(head)
     draft.add(len(records).to_bytes(4, "little"))
@@ -156,7 +156,7 @@ def encode_records(head: bytes, records: list[Record]) -> bytes:
 
 
 def add_record(to: Draft, table: int, key: bytes, body: bytes) -> int:
-    """Write one record behind others."""
+    """Append one encoded record to the buffer `to`."""
     at = to.used
     to.add(_RECORD_ROOM)
     p = to.room
@@ -170,7 +170,7 @@ def add_record(to: Draft, table: int, key: bytes, body: bytes) -> int:
 
 
 def decode_records(data: bytes, at: int) -> list[Record]:
-    """The records of a body from `at` on; BadFrame unless every length fits."""
+    """Parse the records of a frame body from offset `at`; raise `BadFrame` on a bad length."""
     p = data
     size = len(data)
     if at + 4 > size:

@@ -1,11 +1,11 @@
-"""One peer's link: how far we have followed its changes, and how far it has followed ours.
+"""Replication link to one peer: the progress of the change stream in each direction.
 
-Following is a machine, and this table is all of it:
+The receiving direction is a state machine with these states:
 
-    DOWN         no way to the peer
-    GREETING     asked it from where it can go on; its changes are not taken yet
-    CATCHING_UP  its changes are taken, but something older may be missing: compare with it
-    FOLLOWING    everything it ever told is here
+    DOWN         the peer is unreachable
+    GREETING     HELLO was sent; the peer's changes are not accepted yet
+    CATCHING_UP  changes are accepted, but older ones may be missing: a snapshot is needed
+    FOLLOWING    all changes that the peer has ever sent are here
 """
 
 from __future__ import annotations
@@ -16,12 +16,12 @@ from enum import IntEnum
 from proxy.cluster.settings import Pace
 
 NOT_WAITING = -1
-REFUSED_MS = 60_000  # between two words in the log about one peer
-MUTE = 8  # questions in a row to which nothing came: some seconds
+REFUSED_MS = 60_000  # minimum interval between log messages about one rejected peer
+MUTE = 8  # consecutive unanswered requests (a few seconds) that make a peer unresponsive
 
 
 class LinkState(IntEnum):
-    """Of following a peer."""
+    """State of receiving a peer's change stream."""
 
     DOWN = 0
     GREETING = 1
@@ -30,15 +30,15 @@ class LinkState(IntEnum):
 
 
 class LinkEvent(IntEnum):
-    """What can happen to it."""
+    """Events that drive the `LinkState` machine."""
 
-    UP = 0  # there is a way to the peer
-    LOST = 1  # there is none any more
-    REBORN = 2  # the peer is another incarnation than the one we followed
-    RESUMED = 3  # it goes on where we were
-    FRESH = 4  # it cannot: from now on, and the rest by comparing
-    MISSED = 5  # it had to skip some changes, or we could not take one
-    COMPARED = 6  # a snapshot of it came whole, and nothing was missed meanwhile
+    UP = 0  # the peer became reachable
+    LOST = 1  # the peer became unreachable
+    REBORN = 2  # the peer has restarted and has a new epoch
+    RESUMED = 3  # the peer resumes from our position
+    FRESH = 4  # it cannot resume: new changes follow, older ones need a snapshot
+    MISSED = 5  # the peer skipped changes, or one could not be applied here
+    COMPARED = 6  # a complete snapshot arrived and no change was missed meanwhile
 
 
 _D, _G, _C, _F = LinkState
@@ -54,21 +54,21 @@ TABLE = {
 
 
 class Following:
-    """How far we are in a peer's changes."""
+    """Receive side of a link: this node's state and position in a peer's change stream."""
 
     def __init__(self) -> None:
         self.state = LinkState.DOWN
-        self.epoch = 0  # the incarnation of the peer that we know
+        self.epoch = 0  # the peer's latest known epoch
         self.position = 0
-        self.complete = False  # whether a resumption would leave nothing out
-        self.greeting = 0  # the last question, and when it may be asked again
-        self.ask_at = 0  # 0: a new question is due
+        self.complete = False  # True if resuming from `position` would miss nothing
+        self.greeting = 0  # ID of the last HELLO sent
+        self.ask_at = 0  # when to resend HELLO; 0 means that a new one is due
         self.compare_at = 0
-        self.has_missed = False  # something, since a snapshot was asked for last
-        self.quarantine = 0  # the version whose clock leads too far
+        self.has_missed = False  # a change was missed since the last snapshot request
+        self.quarantine = 0  # version that was too far ahead of the local clock, or 0
 
     def handle(self, event: LinkEvent) -> LinkState:
-        """One step of the table; what it is now."""
+        """Apply an event to the state machine and return the new state."""
         self.state = TABLE[self.state][event]
         self.has_missed |= event == LinkEvent.MISSED
         if self.state == LinkState.FOLLOWING:
@@ -79,18 +79,18 @@ class Following:
 
     @property
     def takes_changes(self) -> bool:
-        """Whether the peer's changes mean anything in this state."""
+        """True if the peer's changes are accepted in the current state."""
         return self.state >= LinkState.CATCHING_UP
 
     def judge(self, after: int, upto: int) -> int:
-        """Of a batch (after, upto]: 1 it comes next, 0 we have it, -1 something is missing."""
+        """Classify the batch (after, upto]: return 1 if it is next, 0 if duplicate, -1 on a gap."""
         if after > self.position or after > upto:
             return -1
         return 1 if upto > self.position else 0
 
 
 class Sending:
-    """How far a peer is in our changes, as it said, and what is under way to it."""
+    """Send side of a link: the peer's acknowledged position and the frames in flight."""
 
     def __init__(self, pace: Pace, window: int) -> None:
         self.pace = pace
@@ -98,15 +98,15 @@ class Sending:
         self.started = False
         self.sent = 0
         self.acked = 0
-        self.whole = False  # it said that it lacks nothing older either
+        self.whole = False  # the peer has confirmed that it lacks no older changes
         self.progress_at = 0
-        self.waits_since = NOT_WAITING  # however often it has been sent meanwhile
+        self.waits_since = NOT_WAITING  # not reset by retransmissions
         self.rewound_at = 0
         self.wait = pace.resend
-        self._ends: deque[int] = deque()  # of the frames under way
+        self._ends: deque[int] = deque()  # end positions of the frames in flight
 
     def begin(self, position: int, now: int) -> None:
-        """From here on."""
+        """Start sending changes from `position`."""
         self.started = True
         self.sent = self.acked = position
         self.whole = False
@@ -116,23 +116,23 @@ class Sending:
         self._ends.clear()
 
     def stop(self) -> None:
-        """There is no way to it any more."""
+        """Stop sending changes, for example because the peer is unreachable."""
         self.started = False
         self.whole = False
         self.waits_since = NOT_WAITING
         self._ends.clear()
 
     def may_send(self, head: int) -> bool:
-        """Whether there is something to send, and credit for it."""
+        """Return True if there are unsent changes and the send window has room."""
         return self.started and self.sent < head and len(self._ends) < self.window
 
     @property
     def under_way(self) -> int:
-        """Frames without acknowledgement."""
+        """The number of unacknowledged frames."""
         return len(self._ends)
 
     def note_sent(self, upto: int, now: int) -> None:
-        """A frame that ends at `upto` has left."""
+        """Record that a frame ending at position `upto` was sent."""
         if not self._ends:
             self.progress_at = now
         if self.waits_since == NOT_WAITING:
@@ -141,9 +141,9 @@ class Sending:
         self.sent = upto
 
     def acknowledge(self, position: int, credit: int, whole: bool, now: int) -> None:
-        """The peer has committed everything up to `position`."""
+        """Record that the peer has committed all changes up to `position`."""
         self.window = credit
-        if position >= self.acked:  # else it has not heard yet that some changes were skipped
+        if position >= self.acked:  # otherwise the peer does not yet know that changes were skipped
             self.whole = whole
         if position <= self.acked:
             return
@@ -156,11 +156,14 @@ class Sending:
         self.waits_since = now if self._ends else NOT_WAITING
 
     def waits_ms(self, now: int) -> int:
-        """For how long an acknowledgement has been due."""
+        """Return how long an acknowledgement has been outstanding, or 0 if none is."""
         return 0 if self.waits_since == NOT_WAITING else max(0, now - self.waits_since)
 
     def rewind(self, position: int, now: int) -> bool:
-        """The peer misses what follows `position`: send it again, but not for every complaint."""
+        """Move the send position back to retransmit from `position`.
+
+        Return False and do nothing if the same rewind happened very recently.
+        """
         if self._ends and position == self.acked and now - self.rewound_at < self.pace.resend // 4:
             return False
         if position >= self.sent:
@@ -171,7 +174,7 @@ class Sending:
         return True
 
     def overdue(self, now: int) -> bool:
-        """Whether what is under way has to be sent again; each time it waits twice as long."""
+        """Return True if the retransmission timeout has expired, and then double the timeout."""
         if not self._ends or now - self.progress_at < self.wait:
             return False
         self.wait = min(2 * self.wait, self.pace.resend_most)
@@ -179,32 +182,34 @@ class Sending:
 
 
 class Link:
-    """Both directions of one peer."""
+    """Replication state for one peer, in both directions."""
 
     def __init__(self, peer: int, pace: Pace, window: int) -> None:
         self.peer = peer
         self.following = Following()
         self.sending = Sending(pace, window)
         self.next_hop = 0
-        self.waits_since = 0  # for the peer to ask for our changes
+        self.waits_since = 0  # start of the wait for the peer's HELLO
         self.owes_ack = False
-        self.gap = False  # and the acknowledgement asks to go back
-        self.refused_at = -REFUSED_MS  # when it was last said that its HELLO is refused
-        self.knows_dids = True  # in OpenSIPS' form; a node of 0.1.0 does not
-        self.has_places: bool | None = None  # on gateways; None: it has not said yet
-        self.later: tuple[int, ...] | None = None  # tables that it knows and others may not
-        self.trouble = ""  # a sentence: why it does not get on
-        self.verified_at = -1  # when its sums and ours were last seen to be equal
-        self.unanswered = 0  # questions since anything came of it
+        self.gap = False  # the pending ACK requests a retransmission
+        self.refused_at = -REFUSED_MS  # when the rejection of its HELLO was last logged
+        self.knows_dids = True  # supports dialog IDs in OpenSIPS' format; version 0.1.0 does not
+        # takes part in gateway quotas; None until its HELLO arrives
+        self.has_places: bool | None = None
+        # optional tables that it supports and older versions may not
+        self.later: tuple[int, ...] | None = None
+        self.trouble = ""  # a sentence that explains why replication is stalled
+        self.verified_at = -1  # when its digests last matched the local ones
+        self.unanswered = 0  # requests sent since its last frame
 
     @property
     def is_mute(self) -> bool:
-        """Whether others reach it and it has no word for us: it may have removed this node."""
+        """True if the peer is reachable but ignores requests; it may have removed this node."""
         return self.unanswered >= MUTE
 
     @property
     def is_calm(self) -> bool:
-        """Whether nothing is to be done for it until a frame comes, or a way to it goes."""
+        """True if the link needs no work until a frame arrives or the route changes."""
         if not self.next_hop:
             return self.following.state == LinkState.DOWN
         is_following = self.following.state == LinkState.FOLLOWING and not self.following.quarantine

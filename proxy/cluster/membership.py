@@ -1,7 +1,7 @@
-"""Who is there: heard or not, hearing us or not, and over whom each can be reached.
+"""Cluster membership: which peers are up, and the next hop to each of them.
 
-Each node says in its beats whom it hears. A way is usable when both ends hear each other, so that a
-link that works in one direction only is not taken for one that works.
+Each heartbeat lists the nodes whose heartbeats the sender receives. A route is usable only if both
+ends receive each other's heartbeats, so a one-way link is not mistaken for a working one.
 """
 
 from __future__ import annotations
@@ -12,19 +12,19 @@ from proxy.cluster.messages import Beat
 
 UNREACHABLE = 0
 NEVER = -(10**12)
-MENDED_LEAD_MS = 3_600_000  # what a clock that is right again may have been ahead
-PRIORITY = 50  # of a node of which nothing else is said, as in OpenSIPS' table
+MENDED_LEAD_MS = 3_600_000  # how far ahead a clock may have been before it was corrected
+PRIORITY = 50  # default node priority, as in OpenSIPS' clusterer table
 
 
 @dataclass(slots=True)
 class Peer:
-    """What a node's beats said last."""
+    """A peer's last heartbeat, with its receive time and clock offset."""
 
     node: int
     epoch: int = 0
     heard_at: int = NEVER
     beat: Beat | None = None
-    offset_ms: int = 0  # its clock minus ours, with the way it took in it
+    offset_ms: int = 0  # its clock minus ours, including the network delay
 
 
 class Membership:
@@ -38,13 +38,13 @@ class Membership:
         self.set_peers(peers, {})
 
     def set_peers(self, peers: tuple[int, ...], priorities: dict[int, int]) -> None:
-        """Who belongs to the cluster; of equal ways the one over the lower priority is taken."""
+        """Replace the list of peers. Among equal routes, the lower priority value is preferred."""
         known = self.peers
         order = sorted(peers, key=lambda peer: (priorities.get(peer, PRIORITY), peer))
         self.peers = {peer: known.get(peer) or Peer(peer) for peer in order}
 
     def hear(self, node: int, epoch: int, beat: Beat, now: int, wall: int) -> None:
-        """A beat of a peer, from it directly."""
+        """Record a heartbeat received directly from a peer."""
         peer = self.peers[node]
         peer.epoch = epoch
         peer.heard_at = now
@@ -52,25 +52,25 @@ class Membership:
         peer.offset_ms = beat.wall_ms - wall
 
     def forget(self, node: int) -> None:
-        """A peer has said that it leaves."""
+        """Mark a peer as down because it has sent BYE."""
         self.peers[node].heard_at = NEVER
 
     def hears(self, node: int, now: int) -> bool:
-        """Whether a peer was heard lately."""
+        """Return True if a peer's heartbeat arrived within the failure timeout."""
         peer = self.peers.get(node)
         return peer is not None and now - peer.heard_at < self.silence_ms
 
     def is_mutual(self, node: int, now: int) -> bool:
-        """Whether it and we hear each other."""
+        """Return True if this node and the peer receive each other's heartbeats."""
         beat = self.peers[node].beat if self.hears(node, now) else None
         return beat is not None and any(heard == self.node for heard, _ in beat.neighbours)
 
     def neighbours(self, now: int) -> tuple[tuple[int, bool], ...]:
-        """Whom we hear, and whether they hear us: what our beats say."""
+        """Return (node, is two-way) for each live peer, to be sent in this node's heartbeats."""
         return tuple((n, self.is_mutual(n, now)) for n in self.peers if self.hears(n, now))
 
     def next_hop(self, node: int, now: int) -> int:
-        """Whom to give a frame for `node`: itself, the lowest node that reaches it, or nobody."""
+        """Return the next hop to `node`: the node itself, a relaying peer, or `UNREACHABLE`."""
         if node not in self.peers:
             return UNREACHABLE
         if self.is_mutual(node, now):
@@ -83,22 +83,25 @@ class Membership:
         return UNREACHABLE
 
     def is_enabled(self, node: int) -> bool:
-        """Whether a peer takes part, as far as it has told."""
+        """Return False if a peer's last heartbeat says that it is disabled."""
         beat = self.peers[node].beat
         return beat is None or beat.enabled
 
     def lead_ms(self, node: int, most_ms: int) -> int:
-        """How far ahead of our clock what a peer tells may be, whose clock may lead by `most_ms`.
+        """Return how far a peer's versions may be ahead of the local clock, in milliseconds.
 
-        While its clock is right, what it made when that was wrong is taken: it never gets better,
-        and nothing that comes after it could be taken either.
+        The normal limit is `most_ms`. If the peer's clock is correct now, versions that it created
+        while the clock was ahead are accepted too. They will never change, and rejecting them would
+        block all later changes.
         """
         peer = self.peers[node]
         is_right = peer.beat is not None and peer.offset_ms <= most_ms
         return max(most_ms, MENDED_LEAD_MS) if is_right else most_ms
 
     def worst_offset_ms(self, node: int) -> int:
-        """How far a peer's clock and ours are apart; of the farthest when it is none of ours."""
+        """Return the absolute clock offset of a peer, or the largest offset if `node` is no
+        peer.
+        """
         peer = self.peers.get(node)
         if peer is not None:
             return abs(peer.offset_ms)
@@ -106,7 +109,7 @@ class Membership:
 
 
 def _reaches(beat: Beat | None, node: int) -> bool:
-    """Whether a peer passes on what is for another; one that was taken out does not."""
+    """Return True if the sender of a heartbeat is enabled and can relay frames to `node`."""
     if beat is None or not beat.enabled:
         return False
     return any(n == node and mutual for n, mutual in beat.neighbours)

@@ -1,9 +1,11 @@
-"""Which of two records wins, for tables whose records change as a whole (R11).
+"""Last-writer-wins merging for tables whose records change as a whole (R11).
 
-A body is 16 bytes and the payload: u64 version, u16 origin node, u8 flags, u8 zero, u32 expires in
-seconds (0 = never). Of two, the one with the higher version wins, then that of the higher origin,
-then the tombstone, then the higher bytes: the same winner on every node, in whatever order they
-arrive. `proxy/registrar/replica.py` does the same for each binding of an AoR.
+A body is a 16-byte header followed by the payload. The header is: u64 version, u16 origin node, u8
+flags, u8 zero, u32 expiry time in seconds (0 = never).
+
+The higher version wins, then the higher origin, then a tombstone, then the higher bytes. Every node
+therefore picks the same winner regardless of arrival order. `proxy/registrar/replica.py` does the
+same for each binding of an AoR.
 """
 
 from __future__ import annotations
@@ -20,48 +22,48 @@ TOMBSTONE = 1
 
 
 def make(version: int, origin: int, payload: bytes, expires: int = 0) -> bytes:
-    """The body of a live record."""
+    """Return the body of a live record with the given version and payload."""
     return HEAD.pack(version, origin, 0, 0, expires) + payload
 
 
 def tombstone(version: int, origin: int) -> bytes:
-    """The body of a record that was removed."""
+    """Return the tombstone body for a removed record."""
     return HEAD.pack(version, origin, TOMBSTONE, 0, 0)
 
 
 def payload_of(body: bytes) -> bytes | None:
-    """What the table holds for it, None when it was removed."""
+    """Return the payload of a record body, or None if it is a tombstone."""
     return None if body[10] & TOMBSTONE else body[HEAD_BYTES:]
 
 
 class WholeForm(RecordCodec):
-    """How records that are one piece are read and merged."""
+    """Last-writer-wins codec for records that are replaced as a whole."""
 
     def sound(self, body: bytes) -> bool:
-        """Whether these bytes can be a body."""
+        """Return True if `body` is a well-formed record body."""
         if len(body) < HEAD_BYTES:
             return False
         version, origin, flags, _, _ = HEAD.unpack_from(body)
         return version > 0 and origin > 0 and (not flags & TOMBSTONE or len(body) == HEAD_BYTES)
 
     def newest(self, body: bytes) -> int:
-        """The version."""
+        """Return the record's version."""
         version: int = HEAD.unpack_from(body)[0]
         return version
 
     def look(self, body: bytes) -> int:
-        """What is live in it, and what is dead."""
+        """Store the fingerprint in `RecordCodec.live`, or in `RecordCodec.dead` for a tombstone."""
         version, origin, flags, _, _ = HEAD.unpack_from(body)
         stamp = part_stamp(crc32(body), version, origin)
         self.live, self.dead = (0, stamp) if flags & TOMBSTONE else (stamp, 0)
         return 0
 
     def merge(self, ours: bytes, theirs: bytes) -> bytes:
-        """The winner; `ours` itself when they are equal."""
+        """Return the winning body, or `ours` itself if both are equal."""
         return theirs if _rank(theirs) > _rank(ours) else ours
 
     def prune(self, body: bytes, me: int, now_s: int, grace_s: int, before: int) -> bytes | None:
-        """The body, or None when it ran out or is a tombstone that nobody needs."""
+        """Return `body`, or None if the record has expired or is an obsolete tombstone."""
         version, origin, flags, _, expires = HEAD.unpack_from(body)
         if flags & TOMBSTONE:
             return None if version < before else body

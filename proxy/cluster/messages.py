@@ -80,7 +80,7 @@ node that left is. The cluster's count is the sum over the nodes. The name of a 
 the profile, a zero byte, and the value; it is told only in clusters without the table of dialogs,
 and only for the calls that the teller acts for.
 
-PLACES (13) and ALLOT (14) divide the places on gateways; see `place_messages.py`.
+PLACES (13) and ALLOT (14) divide the places on gateways; see `quota_messages.py`.
 
 ROWS (20): what storage processes tell each other of provisioned rows; see
 `proxy/storage/row_messages.py`.
@@ -121,7 +121,7 @@ _COUNTS_TOLD_ENTRY = Struct("<QBB")
 
 
 class FrameKind(IntEnum):
-    """The kinds of frames; those that a node does not know it counts and drops."""
+    """Cluster frame types. A node counts and drops frames of an unknown type."""
 
     HELLO = 1
     WELCOME = 2
@@ -146,27 +146,27 @@ class FrameKind(IntEnum):
 
 
 class Hello(NamedTuple):
-    """I follow you: where I am in your changes. `greeting` names this very question."""
+    """HELLO message: subscribes to a peer's changes, starting at the sender's position."""
 
     greeting: int
-    epoch: int  # of your changes that I have, 0 = none
+    epoch: int  # the recipient's epoch for which the sender has all changes, or 0
     position: int
     wall_ms: int
     tables: tuple[int, ...]
-    mark: bytes = b""  # of my secret; an earlier version tells none
-    knows_dids: bool = True  # in OpenSIPS' form
-    has_places: bool = False  # on gateways, which nodes divide
+    mark: bytes = b""  # fingerprint of the sender's secret; empty from earlier versions
+    knows_dids: bool = True  # dialog IDs in OpenSIPS' format
+    has_places: bool = False  # takes part in gateway channel quotas
     later: tuple[int, ...] = ()  # tables that earlier versions lack
 
     def encode(self) -> bytes:
-        """The body."""
+        """Serialize the message to a frame body."""
         head = _HELLO.pack(self.greeting, self.epoch, self.position, self.wall_ms, len(self.tables))
         flags = bytes((self.knows_dids, self.has_places, len(self.later), *self.later))
         return head + bytes(self.tables) + self.mark + (flags if self.mark else b"")
 
     @classmethod
     def decode(cls, body: bytes) -> Hello:
-        """What a body says."""
+        """Parse a HELLO frame body."""
         greeting, epoch, position, wall_ms, count = unpack(_HELLO, body, 0)
         tables = cut(body, _HELLO.size, count)
         at = _HELLO.size + count
@@ -177,9 +177,10 @@ class Hello(NamedTuple):
 
 
 class Welcome(NamedTuple):
-    """My changes come to you from `position` on; unless `resumed`, you have to compare with me.
+    """WELCOME message: the sender's changes follow from `position`.
 
-    Greeting 0: nobody asked, but you have fallen behind what I remember.
+    Unless `resumed` is set, the recipient must resynchronize. A `greeting` of 0 marks an
+    unsolicited WELCOME, for example when the recipient has fallen behind the backlog.
     """
 
     greeting: int
@@ -187,52 +188,52 @@ class Welcome(NamedTuple):
     resumed: bool
 
     def encode(self) -> bytes:
-        """The body."""
+        """Serialize the message to a frame body."""
         return _WELCOME.pack(self.greeting, self.position, self.resumed)
 
     @classmethod
     def decode(cls, body: bytes) -> Welcome:
-        """What a body says."""
+        """Parse a WELCOME frame body."""
         greeting, position, resumed = unpack(_WELCOME, body, 0)
         return cls(greeting, position, bool(resumed))
 
 
-DATA_HEAD = Struct("<Q")  # the position this batch follows; the frame's sequence is where it ends
-SNAPSHOT_HEAD = Struct("<Q")  # the question it answers; the frame's sequence is its number
+DATA_HEAD = Struct("<Q")  # the position that the batch follows; the frame's sequence is its end
+SNAPSHOT_HEAD = Struct("<Q")  # the request ID; the frame's sequence is its number in the snapshot
 
 
 class Ack(NamedTuple):
-    """All your changes up to the frame's sequence are committed here."""
+    """ACK message: the sender has committed all changes up to the frame's sequence."""
 
-    epoch: int  # of the changes, yours
-    credit: int  # frames that you may have under way
-    gap: bool  # something is missing: go back to there
-    whole: bool  # and I lack nothing older of yours
+    epoch: int  # epoch of the acknowledged changes
+    credit: int  # maximum number of frames in flight
+    gap: bool  # changes are missing: retransmit from this position
+    whole: bool  # no older changes are missing either
 
     def encode(self) -> bytes:
-        """The body."""
+        """Serialize the message to a frame body."""
         return _ACK.pack(*self)
 
     @classmethod
     def decode(cls, body: bytes) -> Ack:
-        """What a body says."""
+        """Parse an ACK frame body."""
         epoch, credit, gap, whole = unpack(_ACK, body, 0)
         return cls(epoch, credit, bool(gap), bool(whole))
 
 
 class SyncAsk(NamedTuple):
-    """Send me all records of the buckets whose sums are not these."""
+    """SYNC_ASK message: requests all records of the buckets whose checksums differ."""
 
     question: int
     sums: bytes
 
     def encode(self) -> bytes:
-        """The body."""
+        """Serialize the message to a frame body."""
         return _SYNC_ASK.pack(self.question, BUCKETS) + self.sums
 
     @classmethod
     def decode(cls, body: bytes) -> SyncAsk:
-        """What a body says."""
+        """Parse a SYNC_ASK frame body."""
         question, buckets = unpack(_SYNC_ASK, body, 0)
         if buckets != BUCKETS:
             raise BadFrame(f"sums of {buckets} buckets and not of {BUCKETS}")
@@ -240,55 +241,55 @@ class SyncAsk(NamedTuple):
 
 
 class SnapshotEnd(NamedTuple):
-    """That was everything: so many records, with this sum."""
+    """SNAPSHOT_END message: the record count and digest of the completed snapshot."""
 
     question: int
     records: int
     digest: int
 
     def encode(self) -> bytes:
-        """The body."""
+        """Serialize the message to a frame body."""
         return _SNAPSHOT_END.pack(*self)
 
     @classmethod
     def decode(cls, body: bytes) -> SnapshotEnd:
-        """What a body says."""
+        """Parse a SNAPSHOT_END frame body."""
         return cls(*unpack(_SNAPSHOT_END, body, 0))
 
 
 class SyncAck(NamedTuple):
-    """I have the snapshot's frames below the frame's sequence."""
+    """SYNC_ACK message: acknowledges the snapshot frames below the frame's sequence."""
 
     question: int
     gap: bool
 
     def encode(self) -> bytes:
-        """The body."""
+        """Serialize the message to a frame body."""
         return _SYNC_ACK.pack(*self)
 
     @classmethod
     def decode(cls, body: bytes) -> SyncAck:
-        """What a body says."""
+        """Parse a SYNC_ACK frame body."""
         question, gap = unpack(_SYNC_ACK, body, 0)
         return cls(question, bool(gap))
 
 
 class Beat(NamedTuple):
-    """A sign of life, with what the peers should know all the time."""
+    """Heartbeat (BEAT) message, with the node state that peers need continuously."""
 
     wall_ms: int
-    stable_ms: int  # what I changed before this moment of my clock is at every node
+    stable_ms: int  # the sender's changes before this time have reached every node
     root: int
-    position: int  # the end of my changes
+    position: int  # end of the sender's change stream
     synced: bool
     seed: bool
-    serving: int  # snapshots under way and waiting here
+    serving: int  # snapshots that the sender is serving or has deferred
     enabled: bool
-    neighbours: tuple[tuple[int, bool], ...]  # whom I hear, and whether they hear me
+    neighbours: tuple[tuple[int, bool], ...]  # live peers, and whether each link is two-way
     tags: tuple[tuple[str, int, int], ...]  # name, epoch, holder
 
     def encode(self) -> bytes:
-        """The body."""
+        """Serialize the message to a frame body."""
         pieces = [
             _BEAT.pack(
                 self.wall_ms,
@@ -311,7 +312,7 @@ class Beat(NamedTuple):
 
     @classmethod
     def decode(cls, body: bytes) -> Beat:
-        """What a body says."""
+        """Parse a heartbeat frame body."""
         wall, stable, root, position, synced, seed, serving, enabled, count = unpack(_BEAT, body, 0)
         if count > bounds.CLUSTER_NODES:
             raise BadFrame(f"a node with {count} neighbours")
@@ -351,12 +352,15 @@ class Beat(NamedTuple):
 
 
 class CountsTold(NamedTuple):
-    """My counts, absolute: (kind, name, count); the frame's sequence says which are later."""
+    """COUNTS message: the sender's absolute counts, as (kind, name, count) tuples.
+
+    The frame's sequence determines which values are newer.
+    """
 
     counts: tuple[tuple[int, bytes, int], ...]
 
     def encode(self) -> bytes:
-        """The body."""
+        """Serialize the message to a frame body."""
         pieces = [len(self.counts).to_bytes(2, "little")]
         for kind, name, count in self.counts:
             pieces += [_COUNTS_TOLD_ENTRY.pack(count, kind, len(name)), name]
@@ -364,7 +368,7 @@ class CountsTold(NamedTuple):
 
     @classmethod
     def decode(cls, body: bytes) -> CountsTold:
-        """What a body says."""
+        """Parse a COUNTS frame body."""
         number = int.from_bytes(cut(body, 0, 2), "little")
         if number > bounds.COUNTS_PER_FRAME:
             raise BadFrame(f"a frame of {number} counts")
@@ -379,13 +383,13 @@ class CountsTold(NamedTuple):
 
 
 def question_of(body: bytes) -> int:
-    """The question that SYNC_LATER or SNAPSHOT is about."""
+    """Return the snapshot request ID in a SYNC_LATER or SNAPSHOT body."""
     question: int = unpack(SNAPSHOT_HEAD, body, 0)[0]
     return question
 
 
 def unpack(form: Struct, body: bytes, at: int) -> tuple[int, ...]:
-    """Numbers at `at`; BadFrame when the body ends before them."""
+    """Unpack integers at offset `at`; raise `BadFrame` if the body is too short."""
     try:
         return form.unpack_from(body, at)
     except error:
@@ -393,14 +397,14 @@ def unpack(form: Struct, body: bytes, at: int) -> tuple[int, ...]:
 
 
 def cut(body: bytes, at: int, length: int) -> bytes:
-    """So many bytes at `at`; BadFrame when the body ends before."""
+    """Return `length` bytes at offset `at`; raise `BadFrame` if the body is too short."""
     if at + length > len(body):
         raise BadFrame(f"a body of {len(body)} bytes that ends too early")
     return body[at : at + length]
 
 
 def text_of(name: bytes) -> str:
-    """A tag's name; BadFrame when it is not one."""
+    """Decode a sharing tag name; raise `BadFrame` if it is invalid."""
     if not 0 < len(name) <= bounds.TAG_NAME_BYTES:
         raise BadFrame(f"a sharing tag's name of {len(name)} bytes")
     try:

@@ -1,4 +1,4 @@
-"""How a peer is, in words: whether it has what this node has told, and if not, what it lacks."""
+"""Human-readable replication status of a peer: up to date, behind or unreachable."""
 
 from __future__ import annotations
 
@@ -12,9 +12,9 @@ from proxy.cluster.membership import NEVER
 from proxy.shm import table_ids
 
 COMPLETE: Final = "has everything"
-LATE_MS: Final = 1_000  # until then a change is on its way
+LATE_MS: Final = 1_000  # below this delay a change counts as in flight, not late
 STUCK_MS: Final = 5_000
-COUNTED: Final = 1_000  # changes that are told apart
+COUNTED: Final = 1_000  # up to this many missing changes are broken down by table
 NOUNS: Final = {
     table_ids.LOCATION: "contact",
     table_ids.DIALOGS: "call",
@@ -26,7 +26,7 @@ NOUNS: Final = {
 
 
 def standing(cluster: Cluster, link: Link, now: int) -> str:
-    """How a peer is."""
+    """Return a short description of a peer's replication status for operators."""
     membership, sending = cluster.membership, link.sending
     peer = membership.peers[link.peer]
     if not membership.is_enabled(link.peer):
@@ -52,7 +52,7 @@ def _silence(heard_at: int, is_heard: bool, now: int) -> str:
 
 
 def missing(backlog: Backlog, position: int) -> str:
-    """What has changed since: by kind, unless that is much."""
+    """Describe the changes since `position`: counts per table, or a total if there are many."""
     count = backlog.head - position
     if count > COUNTED or position < backlog.tail:
         return f"{count} changes"

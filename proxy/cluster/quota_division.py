@@ -1,4 +1,4 @@
-"""How the places of a gateway are divided between the nodes that bring calls to it."""
+"""Arithmetic for dividing a gateway's channels among the nodes that route calls to it."""
 
 from __future__ import annotations
 
@@ -7,28 +7,28 @@ from typing import NamedTuple
 
 
 class Need(NamedTuple):
-    """What a node has of a gateway's places, and what it could do with."""
+    """One node's quota, usage and unmet demand for a gateway's channels."""
 
-    share: int  # places that it may fill
-    calls: int  # that it has filled
-    wanted: int = 0  # calls that found none, lately
+    share: int  # channels that the node may use
+    calls: int  # channels in use
+    wanted: int = 0  # recent calls that found no free channel
 
     @property
     def free(self) -> int:
-        """Places that it has for further calls."""
+        """The number of channels that the node has available for new calls."""
         return max(0, self.share - self.calls)
 
     @property
     def held(self) -> int:
-        """Places that nobody else can have."""
+        """The number of channels that cannot be given to other nodes."""
         return max(self.share, self.calls)
 
 
 def divide(places: int, needs: Sequence[Need]) -> list[int]:
-    """Each node's share of all places, as it should be.
+    """Return each node's target quota out of `places` channels.
 
-    A division stays as it is until a node is short or a place belongs to nobody, since every change
-    takes messages.
+    Every change costs messages, so the current quotas are kept until a node runs short or a channel
+    is unassigned.
     """
     shares = _even(places, needs)
     if sum(need.held for need in needs) == places and not any(map(_is_short, needs, shares)):
@@ -37,7 +37,7 @@ def divide(places: int, needs: Sequence[Need]) -> list[int]:
 
 
 def allot(places: int, needs: Sequence[Need]) -> list[int]:
-    """The shares that can be given now: some have to wait for what others give back."""
+    """Return the quotas that can be granted now, before other nodes release channels."""
     free = max(0, places - sum(need.held for need in needs))
     given = []
     for need, share in zip(needs, divide(places, needs), strict=True):
@@ -47,18 +47,19 @@ def allot(places: int, needs: Sequence[Need]) -> list[int]:
 
 
 def _is_short(need: Need, share: int) -> bool:
-    """Whether another share would help it much."""
+    """Return True if the quota `share` would give the node significantly more free channels."""
     free = share - need.calls
     return free > need.free and (need.wanted > need.free or free > 2 * need.free)
 
 
 def _even(places: int, needs: Sequence[Need]) -> list[int]:
-    """Everybody keeps the places of its calls, and what is left is divided evenly.
+    """Give each node the channels of its active calls and split the remainder evenly.
 
-    Those who had to refuse calls come first. Of a rest, who has free places already gets more.
+    Nodes that had to reject calls are served first. Leftover channels go to the nodes that already
+    have free ones.
     """
     calls = sum(need.calls for need in needs)
-    if calls > places:  # too many: as they end, fewer follow
+    if calls > places:  # over the limit: scale down, so that not every ended call is replaced
         return [need.calls * places // calls for need in needs]
     shares = [need.calls for need in needs]
     for most in ([need.wanted for need in needs], [places] * len(needs)):

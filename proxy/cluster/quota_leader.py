@@ -1,7 +1,8 @@
-"""The leader's part in dividing the places on gateways: what the others have, and its orders.
+"""Leader side of gateway channel quotas: track each peer's usage and send assignments.
 
-An order is a share, with a number. What a node may hold is its last word or what it was ordered
-since, whichever is more; so an order that is under way, or lost, can never lead to too many.
+An assignment is a quota with a serial number. The leader counts a node as holding the larger of its
+last report and any later assignment, so an assignment that is in flight or lost can never push the
+cluster over the gateway's limit.
 """
 
 from __future__ import annotations
@@ -21,32 +22,32 @@ NOBODY = 0
 
 
 class Trunk(NamedTuple):
-    """What a node knows of a gateway whose calls are limited."""
+    """One node's usage of a gateway that has a concurrent call limit."""
 
     limit: int
-    calls: int  # that this node has brought there
-    wanted: int = 0  # calls that found no place here since this was asked last
-    left: int = 0  # calls that go on, of nodes that are gone
+    calls: int  # active calls that this node routed to the gateway
+    wanted: int = 0  # calls that found no free channel since the last poll
+    left: int = 0  # calls still active that were routed by nodes that are gone
 
 
 @dataclass(slots=True)
 class Own:
-    """This node's part in one gateway."""
+    """This node's quota and usage for one gateway."""
 
     trunk: Trunk
     share: int = 0
-    serial: int = 0  # of the last order
+    serial: int = 0  # serial number of the last assignment applied
     is_news: bool = True
 
     def told(self, name: bytes) -> ToldPlaces:
-        """As the leader has it of every node."""
+        """Return this node's quota and usage in the format that peers report to the leader."""
         limit, calls, wanted, left = self.trunk
         return ToldPlaces(name, self.serial, limit, Need(self.share, calls, wanted), left)
 
 
 @dataclass(slots=True)
 class PeerState:
-    """What a peer has told in its present session, and what it was ordered in it."""
+    """A peer's quota reports and the assignments sent to it in its current session."""
 
     session: int
     leader: int = NOBODY
@@ -56,7 +57,7 @@ class PeerState:
     orders: dict[bytes, Allotted] = field(default_factory=dict)
 
     def hear(self, told: PlacesTold) -> None:
-        """What it says now."""
+        """Store a quota report from the peer, ignoring entries with an older serial number."""
         self.leader, self.leader_epoch = told.leader, told.leader_epoch
         self.total = max(self.total, told.total)
         for each in told.places:
@@ -67,17 +68,17 @@ class PeerState:
                 self.told[each.name] = each
 
     def follows(self, leader: int, epoch: int) -> bool:
-        """Whether all that it has can be changed by orders of this leader only, and is known."""
+        """Return True if the peer follows this leader and has reported all its gateways."""
         is_led = (self.leader, self.leader_epoch) == (leader, epoch)
         return is_led and len(self.told) >= min(self.total, bounds.GATEWAYS)
 
     def is_open(self, name: bytes) -> bool:
-        """Whether it has yet to confirm an order."""
+        """Return True if the peer has not yet confirmed its last assignment for a gateway."""
         order = self.orders.get(name)
         return order is not None and self.told[name].serial < order.serial
 
     def held(self, name: bytes) -> int:
-        """Places that it may fill, or has filled."""
+        """Return the number of a gateway's channels that the peer uses or is allowed to use."""
         told = self.told.get(name)
         if told is None:
             return 0
@@ -85,15 +86,15 @@ class PeerState:
 
 
 class Standing(NamedTuple):
-    """The nodes whose places the leader has to leave alone, or may change."""
+    """Peers grouped by whether the leader can change their quotas."""
 
-    near: list[int]  # they follow the leader
-    away: list[int]  # they did when they were heard last, and their lease is not over
-    strangers: list[int]  # nobody has heard of them yet
+    near: list[int]  # reachable and following this leader
+    away: list[int]  # unreachable followers whose lease has not expired
+    strangers: list[int]  # not seen since this node started
 
 
 class Allotment:
-    """The leader's book."""
+    """The leader's allocator, which divides gateway channels among the nodes."""
 
     def __init__(self, node: int, wire: Wire, links: dict[int, Link]) -> None:
         self.node = node
@@ -108,7 +109,10 @@ class Allotment:
         own: dict[bytes, Own],
         take: Callable[[bytes, Own, int], None],
     ) -> None:
-        """Divide the places on some gateways; `take` gives this node another share."""
+        """Recompute the quotas for the named gateways and send the changes to the peers.
+
+        `take` is called to apply a new quota on this node.
+        """
         orders: dict[int, list[Allotted]] = {}
         for name in sorted(names):
             for peer, share in self._shares(name, standing, own.get(name), take).items():
@@ -125,7 +129,7 @@ class Allotment:
         own: Own | None,
         take: Callable[[bytes, Own, int], None],
     ) -> dict[int, int]:
-        """Who is to have another share of one gateway's places than now."""
+        """Return the new quota of each peer whose quota for one gateway must change."""
         near = {p: self.peers[p].told[name] for p in standing.near if name in self.peers[p].told}
         if any(self.peers[peer].is_open(name) for peer in near):
             return {}
@@ -147,12 +151,12 @@ class Allotment:
         return self._shares(name, standing, own, take) if gives else changed
 
     def _even_part(self, limit: int, peer: int) -> int:
-        """The places of a node if all have as many, each place one node's."""
+        """Return the quota that `peer` gets if `limit` is split evenly among all nodes."""
         nodes = sorted([self.node, *self.links])
         return len(range(nodes.index(peer), limit, len(nodes)))
 
     def repeat(self) -> None:
-        """Orders that have not been confirmed."""
+        """Resend the assignments that peers have not confirmed."""
         for number, peer in self.peers.items():
             if number in self.links and (waiting := [*filter(peer.is_open, peer.orders)]):
                 self._send(number, [peer.orders[name] for name in waiting])

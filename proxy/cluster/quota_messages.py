@@ -1,14 +1,22 @@
-"""What nodes tell each other of the places on gateways.
+"""Cluster messages for gateway channel quotas.
 
-PLACES (13), what a node has of the places on gateways, to the leader as soon as it has changed,
-all of it and to everybody each second: `u16` leader, 0 nobody · `u64` epoch of the leader · `u32`
-session · `u16` number of gateways that there are · `u16` number here (at most 1024), each `u32`
-serial of the last order · `u32` limit · `u32` share · `u32` calls · `u32` wanted · `u32` calls left
-by nodes that are gone · `u8` bytes of the name, name.
+PLACES (13) is a node's quota report. It goes to the leader after every change, and to all peers
+every second:
 
-ALLOT (14), the leader's orders to one node: `u32` session of that node · `u16` number (at most
-1024), each `u32` serial · `u32` share · `u8` bytes of the name, name. What comes of both is in
-`places.py`.
+    u16  leader, 0 if none
+    u64  the leader's epoch
+    u32  session
+    u16  total number of gateways
+    u16  number of entries in this frame (at most 1024); each:
+         u32 serial of the last assignment, u32 limit, u32 quota, u32 active calls,
+         u32 rejected calls, u32 calls left by nodes that are gone, u8 name length, name
+
+ALLOT (14) carries the leader's assignments to one node:
+
+    u32  that node's session
+    u16  number of entries (at most 1024); each: u32 serial, u32 quota, u8 name length, name
+
+`Sharing` handles both messages.
 """
 
 from __future__ import annotations
@@ -28,26 +36,26 @@ _ALLOT_ENTRY = Struct("<IIB")
 
 
 class ToldPlaces(NamedTuple):
-    """What a node has of one gateway's places."""
+    """One node's quota and usage for one gateway, as reported to the leader."""
 
     name: bytes
-    serial: int  # of the last order that it has carried out
-    limit: int  # of all calls, as it knows it
+    serial: int  # serial number of the last assignment applied
+    limit: int  # the gateway's total call limit, as the node knows it
     need: Need
-    left: int  # calls that go on here, of nodes that are gone
+    left: int  # calls still active that were routed by nodes that are gone
 
 
 class PlacesTold(NamedTuple):
-    """Whom I follow, and what I have of the gateways' places."""
+    """PLACES message: the sender's leader, and its quota and usage for each gateway."""
 
-    leader: int  # 0: nobody
+    leader: int  # 0 if none
     leader_epoch: int
-    session: int  # rises each time that I follow somebody
-    total: int  # gateways that I have places on
+    session: int  # incremented each time the sender chooses a leader
+    total: int  # number of gateways for which the sender has a quota
     places: tuple[ToldPlaces, ...]
 
     def encode(self) -> bytes:
-        """The body."""
+        """Serialize the message to a frame body."""
         pieces = [_PLACES.pack(*self[:4], len(self.places))]
         for name, serial, limit, need, left in self.places:
             pieces += [_PLACES_ENTRY.pack(serial, limit, *need, left, len(name)), name]
@@ -55,7 +63,7 @@ class PlacesTold(NamedTuple):
 
     @classmethod
     def decode(cls, body: bytes) -> PlacesTold:
-        """What a body says."""
+        """Parse a PLACES frame body."""
         leader, leader_epoch, session, total, number = unpack(_PLACES, body, 0)
         if number > bounds.COUNTS_PER_FRAME:
             raise BadFrame(f"a frame of the places on {number} gateways")
@@ -71,7 +79,7 @@ class PlacesTold(NamedTuple):
 
 
 class Allotted(NamedTuple):
-    """So many places on a gateway are yours from now on."""
+    """The leader's assignment of a channel quota on one gateway to one node."""
 
     name: bytes
     serial: int
@@ -79,13 +87,13 @@ class Allotted(NamedTuple):
 
 
 class Allotting(NamedTuple):
-    """The leader's orders, for the session that you are in."""
+    """ALLOT message: the leader's quota assignments for the recipient's current session."""
 
     session: int
     orders: tuple[Allotted, ...]
 
     def encode(self) -> bytes:
-        """The body."""
+        """Serialize the message to a frame body."""
         pieces = [_ALLOT.pack(self.session, len(self.orders))]
         for name, serial, share in self.orders:
             pieces += [_ALLOT_ENTRY.pack(serial, share, len(name)), name]
@@ -93,7 +101,7 @@ class Allotting(NamedTuple):
 
     @classmethod
     def decode(cls, body: bytes) -> Allotting:
-        """What a body says."""
+        """Parse an ALLOT frame body."""
         session, number = unpack(_ALLOT, body, 0)
         if number > bounds.COUNTS_PER_FRAME:
             raise BadFrame(f"a frame of {number} orders")

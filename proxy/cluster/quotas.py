@@ -1,21 +1,22 @@
-"""Places on gateways: every node has a share of them, and fills it without asking anybody.
+"""Cluster-wide gateway call limits: each node holds a quota of channels and uses it locally.
 
-A gateway that takes 30 calls has 30 places. One node, the leader, divides them, and all others
-follow it: they tell what they have and need, and change their shares only as the leader orders.
+A gateway that accepts 30 calls has 30 channels. One node, the leader, divides them. The others
+report their usage and demand, and change their quotas only when the leader assigns new ones.
 
-- **Nothing is given twice.** The leader gives a place away when the sum of what all nodes may hold
-  leaves one free, and not while a node in reach follows nobody or another leader.
-- **Who is out of reach keeps its share** for `Pace.lease`, and so does a node that lost its leader.
-  So two halves never exceed the limit together as long as that lasts. After it each half takes the
-  other for dead, and its places, but for those of calls that are known to go on.
-- **A node begins with the places of its calls.** It gets more when the others were heard, or have
-  been silent for `Pace.silence`. A node that was never heard keeps an even part until its lease is
-  over.
+- **No channel is assigned twice.** The leader assigns a channel only if the sum of what all nodes
+  may hold leaves one free, and not while a reachable node follows no leader or a different one.
+- **An unreachable node keeps its quota** for `Pace.lease`, and so does a node that has lost its
+  leader. Until then, the two halves of a split cluster never exceed the limit together. Afterwards
+  each half considers the other dead and reclaims its channels, except those of calls known to be
+  active.
+- **A node starts with only the channels of its active calls.** It gets more once all peers have
+  responded or `Pace.silence` has passed. An even quota is reserved for a node that was never seen,
+  until its lease expires.
 
-The lowest-numbered node leads if there is no leader in reach. Of two who meet, the lower one goes
-on. Their frames (`place_messages.py`) say what is, never what changed, so any may get lost or come
-twice. An order holds in one session of the follower, who begins one each time that it follows
-somebody.
+If no leader is reachable, the node with the lowest ID leads. If two leaders meet, the lower ID
+stays. Messages carry state, never increments, so any of them may be lost or duplicated. An
+assignment is valid for one session of the follower, which starts a new session whenever it chooses
+a leader.
 """
 
 from __future__ import annotations
@@ -32,25 +33,25 @@ from proxy.cluster.settings import Settings
 from proxy.cluster.wire import Wire
 from proxy.limits import bounds
 
-FEW = 100  # gateways that are looked at more often: a call may be waiting for a place
+FEW = 100  # up to this many gateways, poll faster: a call may be waiting for a channel
 SOON_MS = 50
 
 
 class Places(Protocol):
-    """The places of this node, where workers fill them."""
+    """Interface to this node's gateway channel counters, which the workers update."""
 
     def trunks(self, gone: frozenset[int]) -> Mapping[bytes, Trunk] | None:
-        """All gateways with a limit; None while it is unknown which calls there are.
+        """Return the usage of each gateway with a call limit, or None while it is unknown.
 
-        `gone` are the nodes that bring no calls any more, but may have left some.
+        `gone` are the nodes that route no more calls but may have left active ones.
         """
 
     def allow(self, name: bytes, share: int) -> int:
-        """From now on at most `share` calls get a place; how many have one."""
+        """Set this node's quota for a gateway and return the number of channels in use."""
 
 
 class Sharing:
-    """One node's part in dividing the places."""
+    """One node's part in the gateway quota protocol, as leader or follower."""
 
     def __init__(
         self, settings: Settings, wire: Wire, links: dict[int, Link], places: Places | None
@@ -64,15 +65,15 @@ class Sharing:
         self.due = -1
         self.allotment = Allotment(settings.node, wire, links)
         self._peers = self.allotment.peers
-        self._epoch = 0  # of the leader
+        self._epoch = 0  # the leader's epoch
         self._session = 0
         self._began_at = -1
-        self._all_at = -1  # when everything is told again
-        self._seen: dict[int, int] = {}  # when a peer was in reach last
-        self._stopped: set[int] = set()  # who has said that it takes no calls any more
+        self._all_at = -1  # when the next full report is due
+        self._seen: dict[int, int] = {}  # when each peer was last reachable
+        self._stopped: set[int] = set()  # peers that announced that they accept no more calls
 
     def tick(self, now: int) -> None:
-        """Look who leads, what has changed here, and who should have which share."""
+        """Elect a leader, poll the local usage, assign quotas if leading, and send reports."""
         self.due = now + (SOON_MS if len(self.own) <= FEW else self.settings.pace.counts)
         if self.places is None:
             return
@@ -92,7 +93,7 @@ class Sharing:
         self._tell(everything)
 
     def _look(self, places: Places, now: int) -> bool:
-        """What has changed on this node's gateways; False while that is unknown."""
+        """Poll this node's gateway usage; return False while it is unknown."""
         known = {*self._seen, *self.links}
         gone = (peer for peer in known if peer not in self.links or self._is_gone(peer, now))
         trunks = places.trunks(frozenset(gone))
@@ -109,13 +110,13 @@ class Sharing:
         return True
 
     def _take(self, name: bytes, own: Own, share: int) -> None:
-        """Another share for this node."""
+        """Apply a new quota for one gateway on this node."""
         assert self.places is not None
         own.share = share
         own.trunk = own.trunk._replace(calls=self.places.allow(name, share), wanted=0)
         own.is_news = True
 
-    # -- who leads ---------------------------------------------------------------------------------
+    # -- leader election ---------------------------------------------------------------------------
 
     def _choose(self, now: int) -> None:
         me = self.settings.node
@@ -134,13 +135,13 @@ class Sharing:
         link = self.links.get(self.leader)
         if link is None or self._is_gone(self.leader, now):
             return True
-        if link.following.epoch != self._epoch:  # it was started anew, and knows nothing of us
+        if link.following.epoch != self._epoch:  # the leader has restarted and lost our state
             return True
-        told = self._peers.get(self.leader)  # nothing yet, when it was switched off and on
+        told = self._peers.get(self.leader)  # None if it was disabled and enabled again
         return link.next_hop > 0 and told is not None and told.leader != self.leader
 
     def _has_looked(self, now: int) -> bool:
-        """Whether every node was heard, or had the time to be."""
+        """Return True if every peer has sent HELLO or has had enough time to do so."""
         links = self.links.values()
         is_complete = all(link.next_hop and link.has_places is not None for link in links)
         return is_complete or now - self._began_at >= self.settings.pace.silence
@@ -156,14 +157,14 @@ class Sharing:
         self.wire.note("places on gateways", f"node {leader} divides them")
 
     def _is_gone(self, peer: int, now: int) -> bool:
-        """Whether a node brings no calls to gateways any more, as far as can be known."""
+        """Return True if a peer has stopped accepting calls or its lease has expired."""
         if peer in self._stopped:
             return True
         away = now - self._seen.get(peer, self._began_at)
         return not self.links[peer].next_hop and away >= self.settings.pace.lease
 
     def _lead(self, names: Iterable[bytes], now: int) -> None:
-        """Divide the places on some gateways, if it is known who has which."""
+        """Assign quotas for the named gateways, provided that every node's quota is known."""
         standing = Standing([], [], [])
         for number, link in self.links.items():
             peer = self._peers.get(number)
@@ -180,7 +181,10 @@ class Sharing:
     # -- frames ------------------------------------------------------------------------------------
 
     def _tell(self, everything: bool) -> None:
-        """Tell the leader what has changed, and everybody now and then who that is."""
+        """Report changed usage to the leader.
+
+        If `everything` is set, report all gateways and announce the leader to all other peers.
+        """
         news = [name for name, own in self.own.items() if own.is_news or everything]
         for peer, link in self.links.items():
             if peer == self.leader and (news or everything):
@@ -198,7 +202,7 @@ class Sharing:
         self.wire.send(link, FrameKind.PLACES, 0, told.encode())
 
     def on_places(self, link: Link, frame: Frame, now: int, wall: int) -> None:
-        """What a peer has and needs, and whom it follows."""
+        """Handle a PLACES frame: store the peer's leader, quotas and demand."""
         told = PlacesTold.decode(frame.body)
         known = self._peers.get(link.peer)
         if known is not None and told.session < known.session:
@@ -210,7 +214,7 @@ class Sharing:
             self._lead([each.name for each in told.places], now)
 
     def on_allot(self, link: Link, frame: Frame, now: int, wall: int) -> None:
-        """The leader's orders."""
+        """Handle an ALLOT frame: apply the leader's quota assignments."""
         allotting = Allotting.decode(frame.body)
         is_leader = (link.peer, frame.epoch) == (self.leader, self._epoch)
         if not is_leader or allotting.session != self._session:
@@ -223,10 +227,10 @@ class Sharing:
         self._tell(False)
 
     def forget(self, peer: int) -> None:
-        """A peer was started anew: it has another share, and follows nobody yet."""
+        """Discard the quota state of a peer that has restarted."""
         self._peers.pop(peer, None)
         self._stopped.discard(peer)
 
     def stopped(self, peer: int) -> None:
-        """A peer has said that it takes no calls any more."""
+        """Record that a peer has announced that it accepts no more calls."""
         self._stopped.add(peer)

@@ -1,7 +1,8 @@
-"""Changes on their way: ours to the peers, theirs into our tables.
+"""Change replication: send local changes to the peers and apply theirs to the local tables.
 
-Every peer is sent the same batches of current records, each at its own pace. What came from a peer
-is known by its stamp when its own note comes along, and is never sent on.
+Every peer gets the same batches of current records, each at its own rate. When the change ring
+later reports a change that came from a peer, its fingerprint is already known, so it is never
+forwarded.
 """
 
 from __future__ import annotations
@@ -27,14 +28,14 @@ from proxy.versions.record_codec import RecordCodec
 TAKEN_AT_ONCE = 4_096
 SCANNED_AT_ONCE = 1_024
 MARKS = 4_096
-INCOMPLETE = -1  # what apply() says of records whose rest is not here
-# Compiled, these are C numbers.
+INCOMPLETE = -1  # result of `Replication.apply` for a delta record whose static part is missing
+# Cython compiles these to C constants.
 BATCH_RECORDS = bounds.BATCH_RECORDS
 BATCH_BYTES = bounds.BATCH_BYTES
 
 
 class Replication:
-    """One cluster's changes on one node."""
+    """Sender and receiver of one cluster's change streams on this node."""
 
     def __init__(
         self,
@@ -53,27 +54,28 @@ class Replication:
         self.links = links
         self.digests = Digests()
         self.backlog = Backlog(settings.backlog)
-        self.disabled: set[int] = set()  # tables an operator took out
-        self.hidden: set[int] = set()  # those that some node in reach does not know
-        self.crowded = False  # whether tombstones have to go as soon as every node has them
-        self.scanning = 0  # the next cursor, -1 = all is known
-        self.is_drained = False  # whether every change here is in the sums
+        self.disabled: set[int] = set()  # tables disabled by an operator
+        self.hidden: set[int] = set()  # optional tables that a reachable node does not support
+        self.crowded = False  # if True, tombstones are dropped as soon as every node has them
+        self.scanning = 0  # next scan cursor, or -1 when the scan is complete
+        self.is_drained = False  # True if the digests include every local change
         self.stable_ms = 0
-        self._marks: deque[tuple[int, int]] = deque(maxlen=MARKS)  # position, moment
+        # (backlog position, wall clock time)
+        self._marks: deque[tuple[int, int]] = deque(maxlen=MARKS)
         self.telling = ChangeEncoder(self.digests, store.forms, self.disabled)
         self._batches: dict[tuple[int, bool], Batch] = {}
-        self.has_places = False  # on gateways, which the nodes divide
+        self.has_places = False  # takes part in gateway channel quotas
         self._greetings = 0
 
-    # -- our changes -------------------------------------------------------------------------------
+    # -- local changes -----------------------------------------------------------------------------
 
     @property
     def is_scanned(self) -> bool:
-        """Whether the sums are those of everything here."""
+        """True once the digests cover all local records."""
         return self.scanning < 0
 
     def pump(self, now: int, wall: int) -> bool:
-        """Take what changed and send it; whether there is more to do at once."""
+        """Read the local changes and send them; return True if more work is ready now."""
         if self.scanning >= 0:
             self._scan()
         self._batches.clear()
@@ -85,13 +87,13 @@ class Replication:
         return more or self.scanning >= 0
 
     def _scan(self) -> None:
-        """Learn what is here: at the start, and when changes were lost on the way to us."""
+        """Add the next batch of local records to the digests, at startup or after lost changes."""
         records, cursor = self.store.scan(self.scanning, SCANNED_AT_ONCE)
         self.digests.learn(self.store.forms, records)
         self.scanning = cursor if cursor else -1
 
     def choose_tables(self, now: int) -> None:
-        """Leave out what a node in reach does not know, as if there were no such table."""
+        """Exclude from replication the optional tables that a reachable node does not support."""
         known = [link.later for link in self.links.values() if link.next_hop]
         hidden = {
             table
@@ -106,7 +108,7 @@ class Replication:
         self.compare(now)
 
     def compare(self, now: int) -> None:
-        """Have the peers looked at for what is missing here."""
+        """Schedule an immediate digest comparison with every peer."""
         for link in self.links.values():
             link.following.handle(LinkEvent.MISSED)
             link.following.compare_at = now
@@ -131,7 +133,7 @@ class Replication:
         return taken >= TAKEN_AT_ONCE
 
     def _send(self, link: Link, now: int) -> bool:
-        """What the peer may get; whether something is left over for the next turn."""
+        """Send the batches that a peer's window allows; return True if more are ready to send."""
         sending = link.sending
         if sending.overdue(now) and link.next_hop:
             sending.rewind(sending.acked, now)
@@ -142,7 +144,7 @@ class Replication:
                 self._skip_ahead(link, now)
                 return True
             if frames == 8:
-                return True  # the bus and the other peers have their turn
+                return True  # yield to the bus and the other peers
             upto, body, body_sum, _, _ = self._batch(sending.sent, sending.whole)
             self.wire.send(link, FrameKind.DATA, upto, body, body_sum)
             sending.note_sent(upto, now)
@@ -150,21 +152,24 @@ class Replication:
         return False
 
     def may_send(self) -> bool:
-        """Whether a peer's credit allows what has been waiting for it."""
+        """Return True if any peer has unsent changes and room in its send window."""
         head = self.backlog.head
         return any(link.next_hop and link.sending.may_send(head) for link in self.links.values())
 
     def _skip_ahead(self, link: Link, now: int) -> None:
-        """The peer is further behind than we remember: go on from here, it has to compare."""
+        """Restart a peer's change stream at the current position with an unsolicited WELCOME.
+
+        A peer that was behind must then resynchronize.
+        """
         link.sending.begin(self.backlog.head, now)
         self.wire.send(link, FrameKind.WELCOME, 0, Welcome(0, self.backlog.head, False).encode())
         self.wire.tallies["skips"] += 1
 
     def _batch(self, after: int, may_be_brief: bool) -> Batch:
-        """The changes after a position as the body of a frame.
+        """Return the changes after position `after` as a DATA batch.
 
-        What is told for the first time may be brief for a peer that lacks nothing, what is told
-        again is whole.
+        A first transmission to a synced peer may use delta records. A retransmission always uses
+        full records.
         """
         batch = self._batches.get((after, may_be_brief))
         if batch is None:
@@ -177,12 +182,13 @@ class Replication:
         return batch
 
     def _again(self, after: int, up_to_now: bool) -> Batch:
-        """A batch of what was noted before, or is not to be brief: of a record that changed several
-        times there is one state, the one it has now.
+        """Build a batch of full records from the backlog.
+
+        A record that changed several times appears once, in its current state.
         """
         limit = BATCH_RECORDS
         if up_to_now and after < self.telling.start:
-            limit = min(limit, self.telling.start - after)  # there the batches of this turn begin
+            limit = min(limit, self.telling.start - after)  # this iteration's batches start there
         records: dict[Note, bytes] = {}
         upto = after
         size = 0
@@ -200,8 +206,9 @@ class Replication:
         return upto, data, crc32(data), len(told), 0
 
     def _mark(self, wall: int) -> None:
-        """Up to which moment every peer has what changed here; to be said when all is in."""
-        if not self.is_drained or self.disabled:  # of such a table, peers confirm what they lack
+        """Advance `stable_ms`, the time up to which every peer has the local changes."""
+        # ACKs do not cover the changes of a disabled table
+        if not self.is_drained or self.disabled:
             return
         head = self.backlog.head
         if not self._marks or self._marks[-1][0] < head:
@@ -218,14 +225,14 @@ class Replication:
         if self._marks[0][0] <= least:
             self.stable_ms = max(self.stable_ms, self._marks[0][1])
 
-    # -- a peer's greeting -------------------------------------------------------------------------
+    # -- handshake ---------------------------------------------------------------------------------
 
     def greet(self, link: Link, now: int, wall: int) -> None:
-        """Ask a peer for its changes, until it answers."""
+        """Send or retransmit HELLO to subscribe to a peer's changes."""
         following = link.following
         if following.state != LinkState.GREETING or now < following.ask_at:
             return
-        if not following.ask_at:  # else it is the same question: its answer may be on the way
+        if not following.ask_at:  # otherwise keep the ID, because the response may be in flight
             self._greetings += 1
             following.greeting = self._greetings
         link.unanswered += 1
@@ -238,10 +245,10 @@ class Replication:
         self.wire.send(link, FrameKind.HELLO, 0, hello.encode())
 
     def remind(self, link: Link, now: int) -> None:
-        """Say where our changes are, until the peer says that it lacks nothing.
+        """Send an unsolicited WELCOME periodically until the peer confirms that it is synced.
 
-        One that does not ask has not noticed that we lost it for a moment, or forgot it. And where
-        no change follows, nothing else shows that this word, or the answer to it, was lost.
+        A peer that sends no HELLO has not noticed that this node briefly lost or reset the link. If
+        no changes follow, nothing else would reveal that the WELCOME or its ACK was lost.
         """
         sending = link.sending
         if sending.started and (sending.whole or sending.acked < self.backlog.head):
@@ -253,7 +260,7 @@ class Replication:
             self.wire.tallies["reminders"] += 1
 
     def on_hello(self, link: Link, frame: Frame, now: int, wall: int) -> None:
-        """A peer asks for ours: from where it is, or from now on."""
+        """Handle HELLO: resume the change stream at the peer's position, or start it afresh."""
         hello = Hello.decode(frame.body)
         link.waits_since = now
         link.knows_dids, link.has_places = hello.knows_dids, hello.has_places
@@ -271,7 +278,7 @@ class Replication:
         self.wire.send(link, FrameKind.WELCOME, 0, welcome.encode())
 
     def _objection(self, hello: Hello) -> str:
-        """Why a peer is none that we could keep tables equal with; empty when it is one."""
+        """Return why a HELLO's sender cannot replicate with this node, or "" if it can."""
         tables = tuple(sorted(self.settings.tables))
         if hello.tables != tables:
             return f"it keeps the tables {hello.tables} and we {tables}"
@@ -280,7 +287,7 @@ class Replication:
         return ""
 
     def _refuse(self, link: Link, now: int) -> None:
-        """No WELCOME: the peer gets nothing of us and stays unsynced, as we do, for it does so."""
+        """Reject a HELLO by sending no WELCOME. The peer does the same, so both stay unsynced."""
         self.wire.tallies["hellos_refused"] += 1
         link.sending.stop()
         if now - link.refused_at >= REFUSED_MS:
@@ -288,7 +295,7 @@ class Replication:
             self.wire.note("node refused", f"node {link.peer}: {link.trouble}")
 
     def on_welcome(self, link: Link, frame: Frame, now: int, wall: int) -> None:
-        """A peer says where its changes begin."""
+        """Handle WELCOME: set the position at which the peer's changes start."""
         welcome = Welcome.decode(frame.body)
         following = link.following
         if welcome.greeting == 0:
@@ -311,10 +318,10 @@ class Replication:
             following.handle(LinkEvent.FRESH)
         link.owes_ack = True
 
-    # -- a peer's changes --------------------------------------------------------------------------
+    # -- changes from peers ------------------------------------------------------------------------
 
     def on_data(self, link: Link, frame: Frame, now: int, wall: int) -> None:
-        """A batch of a peer: taken when it is the next, acknowledged when it is committed."""
+        """Handle DATA: apply the batch if it is next in order, and acknowledge after the commit."""
         (after,) = unpack(DATA_HEAD, frame.body, 0)
         records = decode_records(frame.body, DATA_HEAD.size)
         self.check(records)
@@ -329,14 +336,14 @@ class Replication:
         elif verdict > 0:
             if not done:
                 if following.quarantine:
-                    return  # unacknowledged: it comes again
+                    return  # no ACK, so the peer retransmits it
                 following.handle(LinkEvent.MISSED)
                 following.compare_at = now + self.settings.pace.repair_soon
             following.position = frame.sequence
         link.owes_ack = True
 
     def check(self, records: list[Record]) -> None:
-        """BadFrame unless every record can be one: before any of them is taken."""
+        """Validate all records before any is applied; raise `BadFrame` if one is malformed."""
         forms = self.store.forms
         for table, key, body in records:
             form = forms.get(table)
@@ -344,9 +351,10 @@ class Replication:
                 raise BadFrame(f"a record of table {table} that is not sound")
 
     def apply(self, link: Link, records: list[Record], wall: int) -> int:
-        """Commit what is new in them; 1 + how many were new.
+        """Merge a peer's records into the tables; return 1 plus the number that changed data.
 
-        0 when one could not be taken, INCOMPLETE when one is needed whole.
+        Return 0 if a record could not be applied, or `INCOMPLETE` if a delta record is needed in
+        full.
         """
         forms = self.store.forms
         for table, _, body in records:
@@ -389,9 +397,10 @@ class Replication:
     def _learn(
         self, form: RecordCodec, table: int, key: bytes, old: bytes | None, new: bytes
     ) -> None:
-        """Take a record in after a peer's word; what our edge has made of it is news to the peers.
+        """Update the digests after merging a peer's record, and queue any unsent local change.
 
-        The note of that, when it is read, will find nothing that we do not know.
+        The local change must be queued here, because its change ring entry will later match the
+        digests and be skipped.
         """
         if form.mixed and old is not None:
             form.look(old)
@@ -401,9 +410,9 @@ class Replication:
         self.digests.note(table, key, form.live, form.dead)
 
     def _may_lead(self, link: Link, version: int, wall: int) -> bool:
-        """Whether a peer gave this version while its clock was wrong, which is right again."""
+        """Return True if a future version is acceptable because the peer's clock was corrected."""
         most = self.settings.max_lead_ms
-        if link.next_hop == link.peer:  # else its beats do not come here
+        if link.next_hop == link.peer:  # otherwise its heartbeats do not reach this node
             most = self.membership.lead_ms(link.peer, most)
         return (version >> 16) <= wall + most
 
@@ -417,7 +426,7 @@ class Replication:
         self.wire.tallies["clock_leads"] += 1
 
     def on_ack(self, link: Link, frame: Frame, now: int, wall: int) -> None:
-        """A peer has committed our changes up to here, or misses what follows."""
+        """Handle ACK: advance the send window, or rewind if the peer reports a gap."""
         ack = Ack.decode(frame.body)
         sending = link.sending
         position = frame.sequence
@@ -427,13 +436,13 @@ class Replication:
         if not ack.gap:
             sending.acknowledge(position, credit, ack.whole, now)
         elif position >= self.backlog.tail:
-            sending.whole = False  # until it says so: what goes to it now is not made brief
+            sending.whole = False  # send no delta records until it is synced again
             sending.rewind(position, now)
         else:
             self._skip_ahead(link, now)
 
     def acknowledge(self, link: Link) -> None:
-        """One acknowledgement for everything that came in this turn."""
+        """Send one ACK for all frames received from a peer in this loop iteration."""
         if not link.owes_ack:
             return
         following = link.following
@@ -442,23 +451,23 @@ class Replication:
         self.wire.send(link, FrameKind.ACK, following.position, ack.encode())
         link.owes_ack = link.gap = False
 
-    # -- what is too old ---------------------------------------------------------------------------
+    # -- expiry of records and tombstones ----------------------------------------------------------
 
     def horizon(self, wall: int) -> Horizon:
-        """What is too old to be taken."""
+        """Return the cutoffs before which records and tombstones count as expired."""
         grace = max((self.grace_s(peer) for peer in self.links), default=0)
         return Horizon(self.settings.node, wall // 1000, grace, self.tombstones_before(wall))
 
     def grace_s(self, origin: int) -> int:
-        """How long a replica outlives its expiry by our clock: its owner's may be behind."""
+        """Return how long a replica is kept after expiry, because its origin's clock may lag."""
         offset = self.membership.worst_offset_ms(origin)
         return self.settings.pace.grace_s + (2 * offset + 999) // 1000
 
     def tombstones_before(self, wall: int) -> int:
-        """Tombstones with lower versions can go.
+        """Return the version below which tombstones can be dropped.
 
-        Either everything they could still delete has run out by itself, or every node has told that
-        every node has them, and the last frame that was under way then has long arrived.
+        Either everything that they could delete has expired anyway, or every node has confirmed
+        that all nodes have them and any frame then in flight has long since arrived.
         """
         pace = self.settings.pace
         lead = self.settings.max_lead_ms
@@ -471,9 +480,10 @@ class Replication:
         return max(moments) << 16
 
     def settled_before(self) -> int:
-        """Lower versions are at every node, as all have told, with time to spare for their clocks.
+        """Return the version below which all changes have reached every node.
 
-        What may be forgotten as soon as nobody can send anything older: ended dialogs.
+        The value includes a margin for clock skew. Ended dialogs with a lower version can be
+        dropped, because no node can still send an older state.
         """
         stable = self.stable_ms
         for peer in self.membership.peers.values():

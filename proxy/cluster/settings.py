@@ -1,4 +1,4 @@
-"""What one cluster is told: who we are in it, who else is, what it keeps equal, and its pace."""
+"""Configuration of one cluster: node ID, peers, replicated tables and protocol timers."""
 
 from __future__ import annotations
 
@@ -13,55 +13,57 @@ _MARK_LABEL = b"sipherd: which secret a node has"
 
 @dataclass(frozen=True, slots=True)
 class Pace:
-    """Times of the protocol, in milliseconds unless the name says otherwise."""
+    """Cluster protocol timers, in milliseconds unless the name ends in `_s`."""
 
-    beat: int = 250  # between two signs of life
-    silence: int = 1_500  # without one, a node is down
-    hello: int = 500  # until a question is asked again
-    resend: int = 400  # without an acknowledgement, what is under way is sent again
-    resend_most: int = 2_000  # the longest such wait, each is twice the last
-    sync_silence: int = 5_000  # a snapshot without progress is given up
-    repair: int = 30_000  # between two comparisons with a peer whose sums differ
-    repair_soon: int = 5_000  # the first comparison after a link came back
+    beat: int = 250  # heartbeat interval
+    silence: int = 1_500  # a node is down after this time without a heartbeat
+    hello: int = 500  # retry interval for requests
+    resend: int = 400  # initial retransmission timeout
+    resend_most: int = 2_000  # maximum retransmission timeout; it doubles each time
+    sync_silence: int = 5_000  # a snapshot is aborted after this time without progress
+    repair: int = 30_000  # interval between comparisons with a peer whose digests differ
+    repair_soon: int = 5_000  # delay of the first comparison after a link recovers
     seed_wait: int = 5_000  # how long a seed waits for a donor (seed_fallback_interval)
-    counts: int = 200  # between two frames of counts (repl_prof_update)
-    counts_refresh: int = 5_000  # between two frames of all counts
-    counts_expire: int = 10_000  # a peer's count that is not repeated (repl_prof_timeout)
-    places_refresh: int = 1_000  # between two frames of all places on gateways
-    # A node that is silent keeps its places. Longer than a call lives whose 200 nobody confirms.
+    counts: int = 200  # interval for sending changed counts (repl_prof_update)
+    counts_refresh: int = 5_000  # interval for sending all counts
+    counts_expire: int = 10_000  # lifetime of a peer's count without a refresh (repl_prof_timeout)
+    places_refresh: int = 1_000  # interval between full gateway quota reports
+    # How long an unreachable node keeps its quotas. Exceeds the lifetime of a call whose 200 gets
+    # no ACK.
     lease: int = 40_000
-    grace_s: int = 5  # a replica outlives its expiry by this and twice the clocks' difference
-    tombstone_least_s: int = 600  # a tombstone lives at least this long
-    longest_life_s: int = 7_200  # of a record without a new version; 0 = for ever
+    grace_s: int = 5  # a replica is kept this long after expiry, plus twice the clock offset
+    tombstone_least_s: int = 600  # minimum lifetime of a tombstone
+    longest_life_s: int = 7_200  # maximum lifetime of a record without an update; 0 = unlimited
 
 
 @dataclass(frozen=True, slots=True)
 class Settings:
-    """One cluster on one node."""
+    """This node's settings for one cluster."""
 
     node: int
     peers: tuple[int, ...] = ()
     tables: tuple[int, ...] = ()
-    later: tuple[int, ...] = ()  # those that earlier versions lack
+    later: tuple[int, ...] = ()  # tables that earlier versions do not support
     cluster: int = 1
     seed: bool = False
     tags: tuple[str, ...] = ()
     pace: Pace = field(default_factory=Pace)
-    rerouting: bool = True  # over a third node when the direct way is broken (enable_rerouting)
+    # relay through a third node if the direct link is down (enable_rerouting)
+    rerouting: bool = True
     max_lead_ms: int = 60_000  # how far a peer's clock may be ahead
-    window: int = 32  # frames of changes under way to one peer
-    snapshot_window: int = 16  # frames of a snapshot: live changes come first
+    window: int = 32  # maximum DATA frames in flight per peer
+    snapshot_window: int = 16  # maximum snapshot frames in flight; live changes have priority
     backlog: int = bounds.BACKLOG_NOTES
-    mark: bytes = b""  # of our secret, secret_mark(); empty: peers are not asked for theirs
-    names: dict[int, str] = field(default_factory=dict)  # of tables, as clusterer_list_cap says
+    mark: bytes = b""  # result of `secret_mark`; if empty, the peers' secrets are not checked
+    names: dict[int, str] = field(default_factory=dict)  # table names shown by clusterer_list_cap
 
     @property
     def shared(self) -> tuple[int, ...]:
-        """All tables that the nodes keep equal, as soon as each of them knows them."""
+        """The IDs of all replicated tables, including the optional ones."""
         return tuple(sorted((*self.tables, *self.later)))
 
     def mistakes(self) -> list[str]:
-        """What is wrong with it, one sentence each."""
+        """Validate the settings and return one message per error."""
         wrong = []
         if not all(0 < node <= bounds.NODE_ID for node in (self.node, *self.peers)):
             wrong.append(f"cluster {self.cluster}: a node id is from 1 to {bounds.NODE_ID}")
@@ -79,6 +81,6 @@ class Settings:
 
 
 def secret_mark(secret: bytes, cluster: int) -> bytes:
-    """What tells a peer whether its secret is ours, and nobody what it is."""
+    """Return a fingerprint that lets nodes compare their secrets without revealing them."""
     told = _MARK_LABEL + cluster.to_bytes(2, "little")
     return hmac.digest(secret, told, "sha256")[:MARK_BYTES]

@@ -1,4 +1,4 @@
-"""What a cluster says of itself, in OpenSIPS' shapes where it has them, and in sentences."""
+"""Cluster status reports, in the format of OpenSIPS' MI commands where one exists."""
 
 from __future__ import annotations
 
@@ -10,14 +10,14 @@ Shape = dict[str, object]
 
 
 def link_state(cluster: Cluster, link: Link, now: int) -> str:
-    """OpenSIPS' word for the way to a peer."""
+    """Return OpenSIPS' name for the state of a link: Up, Probe or Down."""
     if link.next_hop:
         return "Up"
     return "Probe" if cluster.membership.hears(link.peer, now) else "Down"
 
 
 def clusterer_list(cluster: Cluster, now: int) -> Shape:
-    """One entry of clusterer_list: the peers, ourselves not among them."""
+    """Return one cluster's entry for clusterer_list, which excludes this node."""
     return {
         "cluster_id": cluster.settings.cluster,
         "Nodes": [
@@ -33,7 +33,7 @@ def clusterer_list(cluster: Cluster, now: int) -> Shape:
 
 
 def clusterer_list_topology(cluster: Cluster, now: int) -> Shape:
-    """One entry of clusterer_list_topology: ourselves first, then each peer as it told."""
+    """Return one cluster's entry for clusterer_list_topology, with this node first."""
     nodes: list[Shape] = [
         {
             "node_id": cluster.settings.node,
@@ -47,7 +47,7 @@ def clusterer_list_topology(cluster: Cluster, now: int) -> Shape:
 
 
 def clusterer_list_cap(cluster: Cluster) -> Shape:
-    """One entry of clusterer_list_cap."""
+    """Return one cluster's entry for clusterer_list_cap."""
     synced = cluster.comparison.is_synced()
     return {
         "cluster_id": cluster.settings.cluster,
@@ -64,7 +64,7 @@ def clusterer_list_cap(cluster: Cluster) -> Shape:
 
 
 def clusterer_list_shtags(cluster: Cluster) -> list[Shape]:
-    """The sharing tags."""
+    """Return the sharing tags and their states for clusterer_list_shtags."""
     return [
         {"Tag": name, "Cluster": cluster.settings.cluster, "State": cluster.tags.state(name)}
         for name in cluster.tags.names
@@ -72,7 +72,7 @@ def clusterer_list_shtags(cluster: Cluster) -> list[Shape]:
 
 
 def cluster_status(cluster: Cluster, now: int) -> Shape:
-    """What operators ask most: synced or not and why, how far behind, what was repaired."""
+    """Return a cluster's sync state and its reason, each peer's lag and the last repair."""
     replication, links = cluster.replication, cluster.links
     last = dict(cluster.comparison.last)
     if last:
@@ -104,7 +104,7 @@ def _peer(cluster: Cluster, link: Link, now: int) -> Shape:
         "next_hop": link.next_hop,
         "heard_ms_ago": now - known.heard_at if known.beat else None,
         "clock_offset_ms": known.offset_ms,
-        # Changes the peer has made and we have not taken; ours that it has not acknowledged.
+        # The peer's changes not yet applied here, and local changes that it has not acknowledged.
         "behind": max(0, told - following.position) if following.state > LinkState.DOWN else None,
         "it_is_behind": cluster.replication.backlog.head - sending.acked
         if sending.started

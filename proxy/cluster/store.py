@@ -1,4 +1,4 @@
-"""What the cluster asks of the tables it keeps equal; the adapters are thin, the logic is not."""
+"""Interface between the cluster logic and the replicated tables."""
 
 from __future__ import annotations
 
@@ -8,49 +8,52 @@ from proxy.cluster.change_encoder import ChangeEncoder
 from proxy.cluster.frames import Record
 from proxy.versions.record_codec import RecordCodec
 
-LOST = -1  # what take() says when all must be read again
+LOST = -1  # result of `ReplicatedTables.take` when a full rescan is needed
 
 
 class Horizon(NamedTuple):
-    """What is too old to be taken or kept."""
+    """Cutoffs that decide which records and tombstones are too old to accept or keep."""
 
-    node: int  # ours
+    node: int  # this node's ID
     now_s: int
-    grace_s: int  # what other nodes registered runs out this much later
-    before: int  # tombstones with lower versions are needed no more
+    grace_s: int  # records from other nodes expire this much later
+    before: int  # tombstones with lower versions can be dropped
 
 
 class ReplicatedTables(Protocol):
-    """The tables of one node that a cluster keeps equal."""
+    """Interface to one node's tables that the cluster replicates."""
 
     forms: dict[int, RecordCodec]
-    was: bytes | None  # the record before the last apply()
+    was: bytes | None  # the record body before the last `ReplicatedTables.apply`
 
     def hide(self, tables: set[int]) -> None:
-        """Neither give nor take records of these tables, and those of all others."""
+        """Exclude exactly these tables from replication, in both directions."""
 
     def take(self, limit: int, now: int, telling: ChangeEncoder) -> int:
-        """Tell what changed next, as it is now; `limit` notes read mean that there may be more.
+        """Pass the current state of the next changed records to the encoder `telling`.
 
-        LOST when some changes were lost and all must be read again.
+        Return the number of change ring entries read; `limit` means that there may be more. Return
+        `LOST` if changes were lost and a full rescan is needed.
 
-        Those that apply() has made may be left out: whoever asks knows what it has applied.
+        Changes made by `apply` may be omitted, because the caller already knows them.
         """
 
     def fetch(self, table: int, key: bytes) -> bytes | None:
-        """The body of a record as it is now."""
+        """Return a record's current body, or None if it does not exist."""
 
     def warm(self, records: list[Record]) -> int:
-        """Ask for the memory of what is applied next."""
+        """Prefetch the table memory for records that are about to be applied."""
 
     def apply(self, table: int, key: bytes, body: bytes, horizon: Horizon) -> bytes | None:
-        """Commit what `joined` makes of the record here and of `body`; what is here then.
+        """Merge a peer's `body` into the local record and return the stored result.
 
-        None when nothing was new. TableFull, LockTimeout and RestMissing leave all as it was.
+        Return None if nothing changed. `TableFull`, `LockTimeout` and `RestMissing` leave the
+        record unchanged.
         """
 
     def scan(self, cursor: int, limit: int) -> tuple[list[Record], int]:
-        """About `limit` records from `cursor` on, and the next cursor; 0 is the begin and the end.
+        """Return about `limit` records from `cursor` on, and the next cursor.
 
-        What changes meanwhile may be in it or not: its change is noted.
+        Cursor 0 marks both the start and the end. A record that changes during the scan may be
+        missed, but the change ring reports it.
         """

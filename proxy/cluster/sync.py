@@ -1,30 +1,32 @@
-"""Snapshots: all records of the buckets in which two nodes differ, for a node that asks for them.
+"""Snapshots: transfer of all records in the digest buckets where two nodes differ.
 
-An empty node differs in all of them and gets everything; a node that missed a few changes gets a
-few buckets. There is no other way to catch up or to repair. It ends with a count and a sum over
-what was sent: only when both match what arrived, the one who asked holds all that the donor had.
+An empty node differs in every bucket and gets everything; a node that missed a few changes gets a
+few buckets. This is the only catch-up and repair mechanism.
 
-SYNC_ASK (5): `u64` question, rising · `u16` 4096 · `u64` our sum of each bucket. SYNC_LATER (6):
-`u64` question. The donor is busy, or is itself still reading its tables. SNAPSHOT (7): the
-sequence is the number of this frame, from 0 · `u64` question · records: all of the buckets whose
-sums differ, tombstones included. SNAPSHOT_END (8): the sequence is the number of frames · `u64`
-question · `u64` number of records · `u64` digest: the sum over `mix(hash of the key ^ hash of the
-body)` of what was sent. SYNC_ACK (9): the sequence is the next frame that is expected · `u64`
-question · `u8` gap.
+- SYNC_ASK (5): `u64` request ID, increasing · `u16` 4096 · `u64` the requester's checksum of each
+  bucket.
+- SYNC_LATER (6): `u64` request ID. The donor is busy or is still scanning its tables.
+- SNAPSHOT (7): the sequence is the frame number, from 0 · `u64` request ID · records of the
+  differing buckets, including tombstones.
+- SNAPSHOT_END (8): the sequence is the number of frames · `u64` request ID · `u64` number of
+  records · `u64` digest, the sum of `mix(key hash ^ body hash)` over the records sent.
+- SYNC_ACK (9): the sequence is the next expected frame · `u64` request ID · `u8` gap.
 
-- A node gives one snapshot at a time and takes one at a time. Live changes go on beside it; at
-  most 16 frames of it, of some 16 KiB, are under way.
-- What differs is decided when all changes of the donor so far are in its sums. Later ones come as
-  DATA.
-- One SYNC_ACK may stand for several frames. Frames out of order are not taken; frames without
-  acknowledgement are sent again. Five seconds without progress end it, so a donor that has
-  searched for one second sends what it has found, even if that is nothing.
-- Only when number, count and digest match what arrived is it whole. Then the receiver has
-  everything that the donor had.
+Rules:
 
-A node compares itself with a peer: at once when it is CATCHING_UP; 5 s after a link came back,
-and then each 30 s, unless the root in the peer's last beats was equal to its own. So nothing that
-is lost stays lost, whatever lost it.
+- A node sends one snapshot at a time and receives one at a time. Live changes continue in parallel.
+  At most 16 snapshot frames of about 16 KiB are in flight.
+- The donor compares the buckets once its digests include all its changes so far. Later changes
+  arrive as DATA.
+- One SYNC_ACK may cover several frames. Out-of-order frames are dropped and unacknowledged frames
+  are retransmitted. Five seconds without progress abort the snapshot, so a donor that has scanned
+  for one second sends a frame even if it is empty.
+- The snapshot is complete only if the frame count, record count and digest match what arrived. The
+  receiver then has everything that the donor had.
+
+A node compares its digests with a peer's at once in CATCHING_UP, 5 s after a link recovers, and
+then every 30 s unless the root digest in the peer's recent heartbeats matched. Lost data is
+therefore always repaired, whatever the cause.
 """
 
 from __future__ import annotations
@@ -39,17 +41,17 @@ from proxy.cluster.store import ReplicatedTables
 from proxy.limits import bounds
 from proxy.shm.mixing import hash_words, mix
 
-# Small, for whoever waits for the processor waits for this.
+# Kept small because this work delays other processes that wait for the CPU.
 SCANNED_AT_ONCE = 64
 SCANS_PER_TURN = 8
 FRAMES_PER_TURN = 1
 _BATCH_RECORDS = bounds.BATCH_RECORDS
 _SNAPSHOT_BYTES = bounds.SNAPSHOT_BYTES
-_ALL = 0xFFFF_FFFF_FFFF_FFFF  # a literal as large would be a Python number when compiled
+_ALL = 0xFFFF_FFFF_FFFF_FFFF  # a literal this large would be compiled to a Python int
 
 
 def content_sum(records: list[Record]) -> int:
-    """The sum over records as they are sent, in any order."""
+    """Return the order-independent checksum of snapshot records."""
     total = 0
     for table, key, body in records:
         total = (total + mix(hash_bytes(key, table) ^ hash_words(body, 0))) & _ALL
@@ -57,7 +59,7 @@ def content_sum(records: list[Record]) -> int:
 
 
 def those_wanted(records: list[Record], wanted: bytes) -> list[Record]:
-    """The records of the buckets that have a 1."""
+    """Return the records whose bucket is marked with 1 in `wanted`."""
     found: list[Record] = []
     p = wanted
     for record in records:
@@ -68,7 +70,7 @@ def those_wanted(records: list[Record], wanted: bytes) -> list[Record]:
 
 
 def fitting(records: list[Record]) -> int:
-    """How many of them, from the first on, make a frame."""
+    """Return the number of leading records that fit into one snapshot frame."""
     size = 0
     taken = 0
     for _, key, body in records:
@@ -81,7 +83,7 @@ def fitting(records: list[Record]) -> int:
 
 @dataclass(slots=True)
 class Pull:
-    """A snapshot that we asked for: what came of it so far."""
+    """Progress of a snapshot that this node has requested from a donor."""
 
     donor: int
     question: int
@@ -91,13 +93,13 @@ class Pull:
     expected: int = 0  # the number of the next frame
     count: int = 0
     digest: int = 0
-    news: int = 0  # records that changed something here
+    news: int = 0  # number of records that changed local data
     answered: bool = False
     owes_ack: bool = False
-    gap: bool = False  # and the acknowledgement asks to go back
+    gap: bool = False  # the pending SYNC_ACK requests a retransmission
 
     def take(self, number: int, records: list[Record], now: int) -> bool:
-        """A frame of it; False when it is not the next one and nothing may be done with it."""
+        """Count a snapshot frame; return False if it is out of order and must be ignored."""
         if number != self.expected:
             return False
         self.expected += 1
@@ -108,18 +110,18 @@ class Pull:
         return True
 
     def is_whole(self, number: int, end: SnapshotEnd) -> bool:
-        """Whether what came is what was sent."""
+        """Return True if the frames, records and digest received match SNAPSHOT_END."""
         return (number, end.records, end.digest) == (self.expected, self.count, self.digest)
 
 
 @dataclass(slots=True)
 class Serving:
-    """A snapshot that a peer gets from us."""
+    """Progress of a snapshot that this node is sending to a peer."""
 
     peer: int
     question: int
     wanted: bytes  # one byte per bucket
-    left_out: set[int]  # tables that nobody is told of
+    left_out: set[int]  # tables that are not replicated
     progress_at: int
     cursor: int = 0
     scanned: bool = False
@@ -134,7 +136,7 @@ class Serving:
     sent_again_at: int = 0
 
     def fill(self, store: ReplicatedTables, window: int) -> list[tuple[int, bytes]]:
-        """The next frames (number, body) that may leave: some of what the window allows."""
+        """Return the next snapshot frames to send, as (number, body), within the window."""
         fresh: list[tuple[int, bytes]] = []
         scans = 0
         while (
@@ -160,7 +162,7 @@ class Serving:
         self.rest += those_wanted(records, self.wanted)
 
     def cut(self) -> tuple[int, bytes]:
-        """The next frame, of what has been found so far."""
+        """Build the next snapshot frame from the records scanned so far."""
         taken = fitting(self.rest)
         records = self.rest[:taken]
         del self.rest[:taken]
@@ -172,24 +174,25 @@ class Serving:
         return frame
 
     def acknowledge(self, number: int, now: int) -> None:
-        """The peer has the frames below `number`."""
+        """Release the frames below `number`, which the peer has acknowledged."""
         while self.under_way and self.under_way[0][0] < number:
             self.under_way.popleft()
             self.progress_at = now
 
     @property
     def is_over(self) -> bool:
-        """Whether the peer has everything but perhaps the end."""
+        """True if the peer has acknowledged all records and only SNAPSHOT_END may remain."""
         return self.end is not None and not self.under_way
 
 
 def choose_donor(
     node: int, needy: list[int], synced: set[int], load: dict[int, int], has_baseline: bool
 ) -> int:
-    """Whom to ask next, 0 = nobody.
+    """Return the peer to request the next snapshot from, or 0 if there is none.
 
-    A node without a baseline asks a synced node first, the one with the least to do; joiners that
-    start together spread over equals. After that, each peer that it has to compare itself with.
+    A node without a baseline prefers the least loaded synced peer; ties depend on the node ID,
+    which spreads nodes that join together. Otherwise it chooses among the peers due for a
+    comparison (`needy`).
     """
     donors = sorted(synced) if not has_baseline and synced else sorted(needy)
     if not donors:

@@ -1,16 +1,14 @@
-"""Sharing tags: which node acts (R13). OpenSIPS' name, its states and its commands.
+"""Sharing tags, as in OpenSIPS: they decide which node is active (R13).
 
-Every node boots as backup; only an operator or the virtual IP's hook makes one active. Each
-activation has an epoch of its own: milliseconds above all epochs seen, and the node in the lowest
-16 bits, so that no two nodes can ever act under the same one. The higher epoch wins.
+The active node for a tag sends pings, ends calls that exceed their lifetime, and sends everything
+else that must be sent only once. Every node starts as backup; only an operator or the virtual IP
+hook activates one.
 
-A tag says which node acts: pings, ends calls at their lifetime, sends what must be sent once.
-Every node boots as backup. A tag's epoch is `milliseconds << 16 | node`, above all epochs of it
-that were seen, so two nodes never have the same one. Whoever is activated takes a new epoch and
-tells it in its beats, at once; the higher epoch wins everywhere. Stepping down (the virtual IP
-has gone) is a new epoch with holder 0. A node that hears that it is itself the holder, and does
-not know of it, was started anew since: it steps down. Epochs whose milliseconds lead too far are
-refused, as versions are.
+Each activation has a new epoch, `milliseconds << 16 | node`, higher than all epochs seen for the
+tag, so no two nodes ever use the same one. The node announces it at once in its heartbeats, and the
+higher epoch wins everywhere. Stepping down (after losing the virtual IP) creates a new epoch with
+holder 0. A node that learns from a peer that it is the holder has restarted since, and steps down.
+Epochs too far in the future are rejected, like versions.
 """
 
 from __future__ import annotations
@@ -25,14 +23,14 @@ BACKUP = "backup"
 
 @dataclass(frozen=True, slots=True)
 class TagState:
-    """What is known of one tag: its last epoch, and who was given it then (0: nobody)."""
+    """A sharing tag's latest epoch and the node that is active in it (0 if none)."""
 
     epoch: int = 0
     holder: int = 0
 
 
 class Tags:
-    """The tags of one cluster as this node sees them."""
+    """This node's view of the sharing tags of one cluster."""
 
     def __init__(self, node: int, names: tuple[str, ...], max_lead_ms: int) -> None:
         self.node = node
@@ -41,38 +39,38 @@ class Tags:
 
     @property
     def names(self) -> tuple[str, ...]:
-        """The tags of the configuration."""
+        """The names of the configured sharing tags."""
         return tuple(self._tags)
 
     def get(self, name: str) -> TagState:
-        """What is known of a tag; KeyError when the configuration has no such tag."""
+        """Return a sharing tag's state; raise `KeyError` if the tag is not configured."""
         return self._tags[name]
 
     def acts(self, name: str) -> bool:
-        """Whether this node is the one that acts for a tag; never for a tag nobody configured."""
+        """Return True if this node is active for a sharing tag; False for an unknown tag."""
         tag = self._tags.get(name)
         return tag is not None and tag.holder == self.node
 
     def state(self, name: str) -> str:
-        """OpenSIPS' word for it."""
+        """Return this node's state for a sharing tag as in OpenSIPS: "active" or "backup"."""
         return ACTIVE if self.acts(name) else BACKUP
 
     def activate(self, name: str, wall: int) -> int:
-        """Make this node active, under a new epoch."""
+        """Make this node active for a sharing tag and return the new epoch."""
         return self._claim(name, wall, self.node)
 
     def restore(self, name: str, epoch: int, holder: int) -> None:
-        """Go on with what was known before the clusterer died.
+        """Restore a sharing tag's saved state after the clusterer process restarts.
 
-        No new epoch: whoever was activated meanwhile keeps the tag.
+        No new epoch is created, so a node that was activated meanwhile keeps the tag.
         """
         if name in self._tags and self.is_newer(epoch, self._tags[name].epoch):
             self._tags[name] = TagState(epoch, holder)
 
     def step_down(self, name: str, wall: int) -> int:
-        """This node has lost what made it active, its virtual IP: nobody acts until one is told to.
+        """Release a sharing tag after losing the virtual IP, and return the tag's epoch.
 
-        Nothing happens unless it was active.
+        No node is active until one is activated. Nothing changes if this node was not active.
         """
         return self._claim(name, wall, 0) if self.acts(name) else self._tags[name].epoch
 
@@ -82,9 +80,9 @@ class Tags:
         return self._tags[name].epoch
 
     def hear(self, name: str, epoch: int, holder: int, wall: int, lead_ms: int = 0) -> bool:
-        """A peer's word about a tag; whether it changed what this node does or knows.
+        """Apply the tag state from a peer's heartbeat; return True if the local state changed.
 
-        `lead_ms` is how far ahead of our clock it may be, when that is more than usual.
+        `lead_ms` can raise the limit on how far the epoch may be ahead of the local clock.
         """
         tag = self._tags.get(name)
         if tag is None or not self.is_newer(epoch, tag.epoch):
@@ -94,14 +92,14 @@ class Tags:
             return False
         self._tags[name] = TagState(epoch, holder)
         if holder == self.node:
-            # What this node was before it was started anew: nobody made it active since.
+            # This node held the tag before it restarted and has not been activated since.
             self._claim(name, wall, 0)
         return True
 
     def is_newer(self, epoch: int, known: int) -> bool:
-        """The one rule: the higher epoch wins."""
+        """Return True if `epoch` supersedes `known`: the higher epoch wins."""
         return epoch > known
 
     def told(self) -> list[tuple[str, int, int]]:
-        """(name, epoch, holder) of every tag that ever had a holder, for the peers."""
+        """Return (name, epoch, holder) of every tag that ever had a holder, for heartbeats."""
         return [(name, tag.epoch, tag.holder) for name, tag in self._tags.items() if tag.epoch]

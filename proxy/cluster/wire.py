@@ -1,4 +1,4 @@
-"""What leaves a node: frames with their next hop and channel, and news for the log."""
+"""Outbox of a cluster node: outgoing frames with next hop and channel, and log events."""
 
 from __future__ import annotations
 
@@ -10,13 +10,13 @@ from proxy.cluster.link import Link
 from proxy.cluster.messages import FrameKind
 from proxy.cluster.settings import Settings
 
-DATA = 0  # channels: the peers' data socket, and the one where nothing can be in a beat's way
+DATA = 0  # channels: the data socket, and a separate one so that heartbeats are never delayed
 BEAT = 1
 EVENTS_KEPT = 256
 
 
 class Wire:
-    """The outbox of one cluster."""
+    """Outgoing frames, log events and frame counters of one cluster."""
 
     def __init__(self, settings: Settings, epoch: int) -> None:
         self.settings = settings
@@ -28,23 +28,23 @@ class Wire:
     def send(
         self, link: Link, kind: FrameKind, sequence: int, body: bytes, body_sum: int = -1
     ) -> None:
-        """A frame to a peer over the way that works now; without one it is not made."""
+        """Queue a frame for a peer through its current next hop; drop it if there is none."""
         if link.next_hop:
             self._put(link.next_hop, DATA, kind, link.peer, sequence, body, body_sum)
 
     def beat(self, peers: tuple[int, ...], sequence: int, body: bytes) -> None:
-        """A sign of life to every peer, over no other node."""
+        """Queue a heartbeat directly to every peer."""
         body_sum = crc32(body)
         for peer in peers:
             self._put(peer, BEAT, FrameKind.BEAT, peer, sequence, body, body_sum)
 
     def leave(self, peers: tuple[int, ...], body: bytes) -> None:
-        """The last word."""
+        """Queue a BYE frame directly to every peer."""
         for peer in peers:
             self._put(peer, BEAT, FrameKind.BYE, peer, 0, body, -1)
 
     def relay(self, frame: Frame) -> None:
-        """A frame between two others that have no way to each other."""
+        """Queue a frame for relaying between two nodes that have no direct link."""
         frame.hops += 1
         self.outbox.append((frame.destination, DATA, encode(frame)))
         self.tallies["relayed"] += 1
@@ -64,6 +64,6 @@ class Wire:
         self.outbox.append((hop, channel, encode(frame, body_sum)))
 
     def note(self, event: str, detail: str) -> None:
-        """Something an operator wants to know."""
+        """Queue an event for the log, unless the event queue is full."""
         if len(self.events) < EVENTS_KEPT:
             self.events.append((event, detail))

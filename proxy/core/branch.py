@@ -1,6 +1,6 @@
-"""The branches of a forwarded request: which are tried together, what each has come to, who wins.
+"""Branches of a forwarded request: their state, grouping by q, and best-response selection.
 
-RFC 3261 §16.6 and §16.7; fork.py brings them on their way.
+See RFC 3261 §16.6 and §16.7. `Fork` starts and controls the branches.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ from proxy.sip.message import Message
 from proxy.sip.uri import names_host, parse_uri
 from proxy.transaction.layer import Transaction, TransactionUser
 
-# Within 4xx those come first that tell the caller how to do better (§16.7 step 6).
+# Preferred 4xx responses: they tell the caller how to resubmit (§16.7 step 6).
 HELPFUL = (401, 407, 415, 420, 484)
 CHALLENGES = (401, 407)
 FLOW_FAILED = 430  # RFC 5626 §11.6
@@ -41,72 +41,72 @@ UNREACHED = (408, FLOW_FAILED)
 
 
 class BranchUser:
-    """Who is told what becomes of branches: a fork, with what others may know of it."""
+    """Base class of `Fork`: receives branch events and exposes the fork's shared state."""
 
     worker: WorkerContext
     relay: Relay
-    final_status: int  # what went upstream
+    final_status: int  # the final status sent upstream, 0 if none yet
     cancelled: bool
-    unheeded: int  # a provisional status that says nothing of ringing, 0: none
-    number: int  # the CSeq of answers, if the request went on with another
-    dialog_key: bytes  # where a tracked call is, once its first 2xx has gone
+    unheeded: int  # an 18x status that does not count as ringing, 0 for none
+    number: int  # the original CSeq if the request was forwarded with another, else 0
+    dialog_key: bytes  # key of the tracked dialog, set after the first 2xx
     did: bytes
-    rewriter: ReplyRewriter | None  # what responses go through, if anything
+    rewriter: ReplyRewriter | None  # optional rewriter for forwarded responses
 
     def receive(self, branch: Branch, message: Message, now: float) -> None:
-        """A response; BadMessage, and no change, if it has but one Via."""
+        """Handle a branch's response; raise BadMessage, changing nothing, if it has one Via."""
 
     def spoil(self, branch: Branch, message: Message, error: BadMessage, now: float) -> None:
-        """A response that cannot be passed on."""
+        """Handle a response that cannot be forwarded."""
 
     def located(self, branch: Branch, located: Located) -> None:
-        """Its host name has been resolved, or cannot be."""
+        """Handle the result of a branch's DNS lookup."""
 
     def assure(self, now: float) -> None:
-        """A request waits long for its answer."""
+        """Handle a request that is still waiting for a response after some time."""
 
     def fail(self, branch: Branch, status: int, now: float) -> None:
-        """It has not answered, or could not be sent."""
+        """Handle a branch's transaction timeout or transport error."""
 
     def fall_silent(self, branch: Branch, now: float) -> None:
-        """It has given no sign of life in time."""
+        """Handle a branch that got no response within its response timeout."""
 
     def give_up_on(self, branch: Branch, now: float) -> None:
-        """A CANCEL has not ended it."""
+        """Abandon a branch that a CANCEL did not end."""
 
     def on_timer_c(self, branch: Branch, now: float) -> None:
-        """It rings for ever."""
+        """Handle the expiry of timer C on a branch."""
 
 
 class Branch(TransactionUser):
-    """One branch: a target, the addresses it resolved to, and the client transaction."""
+    """One branch of a fork: a target, its resolved addresses and the client transaction."""
 
     def begin(self, context: BranchUser, target: Target, breadth: int) -> None:
-        """What there is at first; arguments of `__init__` would cost more."""
+        """Initialise the branch; this is cheaper than passing arguments to `__init__`."""
         self.target = target
         self.status = 0
-        self.number = 0  # its CSeq, if the request goes on with another than it came with
-        self.response: Message | None = None  # a failure, until one has been chosen
-        self.datagram = b""  # the response as it goes upstream
-        self.reached = b""  # where its sender is, if its Contact does not lead there
-        self.edits: tuple[tuple[int, bytes | None], ...] = ()  # how the caller learns of that
-        self.heard = False  # a provisional response came
-        self.rang_at = 0.0  # when the first came that the caller hears something by
+        self.number = 0  # the outgoing CSeq if it differs from the incoming one, else 0
+        self.response: Message | None = None  # the failure response, kept until the best is chosen
+        self.datagram = b""  # the response as it will be forwarded upstream
+        self.reached = b""  # the responder's real address if its Contact is not reachable
+        self.edits: tuple[tuple[int, bytes | None], ...] = ()  # header edits that pass it on
+        self.heard = False  # a provisional response was received
+        self.rang_at = 0.0  # time of the first 18x that counts as ringing
         self.context: BranchUser | None = context
         self.breadth = breadth
         self.state = LOCATING
         self.client: Transaction | None = None
         self.cancel_wanted = False
-        self.given_up = False  # nothing new is started for it
-        self.written_off = False  # no longer waited for: it is not among the open ones
+        self.given_up = False  # no further address or flow is tried
+        self.written_off = False  # timed out: no longer counted as open
         self.timer_c_at = 0.0
-        self.silent_at = 0.0  # when it has to have said something
-        self.address: Address | None = None  # where it goes, if no name had to be resolved
+        self.silent_at = 0.0  # deadline for the first response
+        self.address: Address | None = None  # the destination if no DNS lookup was needed
         self.addresses: tuple[Address, ...] = ()
         self.attempt = 0
 
     def hear(self, status: int, now: float) -> int:
-        """A provisional response has this status."""
+        """Record a provisional response and the start of ringing; return `status`."""
         self.heard = True
         context = self.context
         if self.rang_at == 0 and 180 <= status < 190 and context is not None:
@@ -114,7 +114,7 @@ class Branch(TransactionUser):
         return status
 
     def response_received(self, client: Transaction, response: Message, now: float) -> None:
-        """A response, unless it answers an address given up before."""
+        """Pass a response to the fork, unless it comes from an abandoned address."""
         context = self.context
         if client is not self.client or context is None:
             return
@@ -124,36 +124,36 @@ class Branch(TransactionUser):
             context.spoil(self, response, error, now)
 
     def located(self, located: Located) -> None:
-        """The resolver's answer."""
-        context = self.context  # held by this name: whatever happens may end it
+        """Pass the DNS result to the fork."""
+        context = self.context  # local reference: the call below may release it
         if context is not None and self.state == LOCATING:
             context.located(self, located)
 
     def lagging(self, client: Transaction, now: float) -> None:
-        """Nothing was heard yet: somebody else may have heard something, or the caller wonders."""
+        """Notify the fork that the client transaction still has no response."""
         context = self.context
         if client is self.client and context is not None:
             context.assure(now)
 
     def released(self, transaction: Transaction) -> None:
-        """The client transaction is over: its context need not be held on to."""
+        """Drop the reference to the fork when the client transaction ends."""
         if transaction is self.client:
             self.context = None
 
     def timed_out(self, transaction: Transaction, now: float) -> None:
-        """Nothing was heard: the next address (RFC 3263 §4.3), or 408 (§16.8)."""
+        """Handle a transaction timeout: next address (RFC 3263 §4.3), else 408 (§16.8)."""
         context = self.context
         if transaction is self.client and context is not None:
             context.fail(self, 408, now)
 
     def transport_failed(self, transaction: Transaction, now: float) -> None:
-        """As if it had answered 503 (§16.9), or 430 where a connection is gone (RFC 5626 §5.3)."""
+        """Treat a transport error as 503 (§16.9), or as 430 for a closed flow (RFC 5626 §5.3)."""
         context = self.context
         if transaction is self.client and context is not None:
             context.fail(self, FLOW_FAILED if transaction.address.flow else 503, now)
 
     def fire(self, timer: int, now: float) -> None:
-        """Timer C, or the patience after a CANCEL, is over."""
+        """Handle the response timeout, the CANCEL timeout or timer C."""
         context = self.context
         if self.state == FINAL or context is None:
             return
@@ -162,7 +162,7 @@ class Branch(TransactionUser):
                 context.fall_silent(self, now)
         elif timer == CANCEL_PATIENCE:
             context.give_up_on(self, now)
-        elif now + 0.002 < self.timer_c_at:  # less would come to a timer of 0 s, again and again
+        elif now + 0.002 < self.timer_c_at:  # a shorter rest would restart a 0 s timer repeatedly
             self.watch(context.worker, now)
         else:
             context.worker.counters.add(TIMER_C_FIRED, 1)
@@ -170,10 +170,10 @@ class Branch(TransactionUser):
             context.on_timer_c(self, now)
 
     def watch(self, worker: WorkerContext, now: float) -> None:
-        """Look at timer C again when it may be over, and in 64*T1 at the latest.
+        """Schedule the next check of timer C, at most 64*T1 ahead.
 
-        Timers are not cancelled, and a short call should not be remembered for the three minutes
-        of timer C. Whole seconds keep the timer queues few.
+        Timers cannot be cancelled, and a short call should not stay in memory for the three minutes
+        of timer C. Whole seconds keep the number of timer queues small.
         """
         left = float(int(self.timer_c_at - now + 0.999))
         layer = worker.layer
@@ -183,7 +183,7 @@ class Branch(TransactionUser):
 
 
 def grouped(targets: list[Target]) -> list[list[Target]]:
-    """Those of equal q together, the best group last; at most BRANCHES, those of the best q."""
+    """Group the BRANCHES highest-q targets by q, with the best group last."""
     if len(targets) > BRANCHES:
         targets = sorted(targets, key=wanted, reverse=True)[:BRANCHES]
     groups: list[list[Target]] = []
@@ -196,12 +196,12 @@ def grouped(targets: list[Target]) -> list[list[Target]]:
 
 
 def wanted(target: Target) -> int:
-    """How much a target is wanted: its q."""
+    """Return a target's q value, as a sort key."""
     return target.q
 
 
 def rank(status: int) -> tuple[int, int]:
-    """The order of choice, lowest first: 2xx, 6xx, then the lowest class; 503 and 408 last."""
+    """Return a status's sort key, best first: 2xx, 6xx, then by class, 408 and 503 last in it."""
     if status < 300:
         return (0, status)
     if status >= 600:
@@ -209,19 +209,19 @@ def rank(status: int) -> tuple[int, int]:
     if status in HELPFUL:
         return (status // 100 + 1, HELPFUL.index(status))
     if status in UNREACHED:
-        return (5, 999)  # says only that nobody answered: any other 4xx says more
+        return (5, 999)  # only a timeout: any other 4xx is more informative
     if status == 503:
         return (6, 999)
     return (status // 100 + 1, status)
 
 
 def best(statuses: Sequence[int]) -> int:
-    """The index of the response to forward; the first among equals."""
+    """Return the index of the best status to forward; the first one wins a tie."""
     return min(range(len(statuses)), key=lambda index: rank(statuses[index]))
 
 
 def merged_challenges(chosen: Message, others: Sequence[Message]) -> bytes:
-    """Header lines with the challenges of the other 401s and 407s (§16.7 step 7)."""
+    """Return the challenge header lines of the other 401 and 407 responses (§16.7 step 7)."""
     if chosen.status not in CHALLENGES:
         return b""
     lines: list[bytes] = []
@@ -236,7 +236,7 @@ def merged_challenges(chosen: Message, others: Sequence[Message]) -> bytes:
 
 
 def where_is(response: Message, target: Target, seen: Address) -> bytes:
-    """Where whoever answers is in truth; nothing where its Contact says it."""
+    """Return a responder's real address, or empty bytes if its Contact is reachable."""
     value = response.header(CONTACT)
     if value is None or target.path or (not target.received and names_host(value, seen.host)):
         return b""
@@ -244,9 +244,10 @@ def where_is(response: Message, target: Target, seen: Address) -> bytes:
 
 
 def still_at(response: Message, target: Target, seen: Address) -> bytes:
-    """Where a phone is that was called there, and in its answer names another port of its host.
+    """Return the address that was called if the response's Contact names another port there.
 
-    Its NAT has given it a new one in this call, and it does not know of it.
+    The phone's NAT assigned a new port during the call, unknown to the phone. Otherwise the result
+    is empty.
     """
     contact = target_of(response)
     if not contact or parse_uri(contact).host != seen.host or not is_at(target.uri, seen):
@@ -255,12 +256,12 @@ def still_at(response: Message, target: Target, seen: Address) -> bytes:
 
 
 def is_at(uri: bytes, address: Address) -> bool:
-    """Whether a URI names this address and port."""
+    """Return True if a URI's host and port equal `address`."""
     named = parse_uri(uri)
     return (named.host, named.port or SIP_PORT) == (address.host, address.port)
 
 
 def set_aside(branch: Branch) -> None:
-    """Let any other failure be better than this one, which is not for the caller."""
+    """Turn a branch's challenge into a local 503, so that the caller never sees it."""
     branch.response = None
     branch.status = 503

@@ -1,12 +1,13 @@
-"""How far a branch of a forwarded request has come, and what its timers mean."""
+"""States and timer kinds of a forwarded request's branch."""
 
 from typing import Final
 
 LOCATING: Final = 0  # no address yet
-CALLING: Final = 1  # sent, nothing heard
-PROCEEDING: Final = 2  # a provisional response came
+CALLING: Final = 1  # sent, no response yet
+PROCEEDING: Final = 2  # provisional response received
 FINAL: Final = 3
 
 TIMER_C: Final = 0
-CANCEL_PATIENCE: Final = 1  # §9.1: 64*T1 after a CANCEL a branch counts as cancelled, answer or not
+# §9.1: 64*T1 after a CANCEL the branch counts as cancelled, even without a response
+CANCEL_PATIENCE: Final = 1
 SILENCE: Final = 2

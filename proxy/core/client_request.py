@@ -1,7 +1,7 @@
-"""A request that we send ourselves: its next hop is found, and somebody told how it was answered.
+"""A locally generated request: resolves the next hop, sends, and reports the final status.
 
-The transaction user of one client transaction (RFC 3261 §8.1). An INVITE gets its ACKs; one that
-rings and is never answered is cancelled.
+This is the transaction user of one client transaction (RFC 3261 §8.1). A 2xx to an INVITE is
+acknowledged, and an INVITE that rings without a final response is cancelled.
 """
 
 from __future__ import annotations
@@ -23,20 +23,21 @@ UNANSWERED = 408
 UNREACHABLE = 503
 FORBIDDEN = 403
 NOBODY = TransactionUser()
-CANCEL_PATIENCE = 1  # a timer
+CANCEL_PATIENCE = 1  # timer ID
 
-# The datagram of a method with this Via line; our Contact in it is the third argument after `sip:`.
+# Builds a request from (method, Via line, our Contact URI without `sip:`).
 Build = Callable[[str, bytes, bytes], bytes]
 
 
 def ignore(status: int) -> None:
-    """The report that nobody waits for."""
+    """Discard a final status; the report callback for requests whose result is unused."""
 
 
 class ClientRequest(TransactionUser):
-    """One request; `report` is called with its final status, once (0: nobody can say).
+    """A request sent as UAC. `report` is called once with the final status (0: unknown).
 
-    `name` is what makes this request the one it is; `build` makes it, and its ACK.
+    `name` identifies the request and determines its Via branch. `build` builds the request and its
+    ACK.
     """
 
     def __init__(
@@ -54,8 +55,9 @@ class ClientRequest(TransactionUser):
         self.report = report
         self.preferred = -1
         self.our_name = b""
-        self.places: tuple[Address, ...] = ()  # of its next hop; given, nobody is asked for them
-        self.turn = 0  # which of those it goes to
+        # next-hop addresses; if preset, no DNS lookup is made
+        self.places: tuple[Address, ...] = ()
+        self.turn = 0  # index of the address to use
         self.client: Transaction | None = None
         self.acknowledgement = b""
         self.finished = False
@@ -63,19 +65,19 @@ class ClientRequest(TransactionUser):
 
     @property
     def branch(self) -> bytes:
-        """The branch of its Via."""
+        """The request's Via branch, derived from `name`."""
         return self.worker.signer.own_branch(self.name)
 
     @property
     def is_under_way(self) -> bool:
-        """Whether this very request has been sent and not been answered yet."""
+        """True if a client transaction with this branch and method already exists."""
         return self.worker.layer.client_of(self.branch, self.method) is not None
 
     def send_to(self, uri: bytes, socket: bytes, our_name: bytes = b"") -> None:
-        """Send it to the next hop `uri`, from our listener `socket` if it is one.
+        """Send the request to the next hop `uri`, preferably from the listener `socket`.
 
-        Over the connection that `uri` names, or as that listener speaks if it names no transport.
-        There we are known by `our_name`, if not by our address.
+        The flow named in `uri` is used if there is one. If `uri` has no transport, the listener's
+        applies. `our_name` replaces the local address in Via and Contact.
         """
         identity = self.worker.identity
         self.our_name = our_name
@@ -125,14 +127,14 @@ class ClientRequest(TransactionUser):
             layer.timers.start(worker.now, layer.transaction_timeout, self, 0)
 
     def _via(self, listener: int, suffix: bytes) -> bytes:
-        """An ACK of a 2xx is a transaction of its own, with a branch of its own (§17.1.1.3)."""
+        """Build the Via line; `suffix` gives the ACK for a 2xx its own branch (§17.1.1.3)."""
         via = self.worker.identity.via_by(listener, self.our_name)
         return via + self.branch + suffix + b"\r\n"
 
-    # -- what becomes of it -------------------------------------------------------------------
+    # -- transaction events -------------------------------------------------------------------
 
     def response_received(self, client: Transaction, response: Message, now: float) -> None:
-        """A response; every 2xx to an INVITE gets its ACK (§13.2.2.4)."""
+        """Report a final response, and ACK every 2xx to an INVITE (§13.2.2.4)."""
         status = response.status
         if self.acknowledgement and 200 <= status < 300:
             self.worker.layer.send(self.acknowledgement, client.address, client.listener)
@@ -140,22 +142,22 @@ class ClientRequest(TransactionUser):
             self.finish(status)
 
     def timed_out(self, transaction: Transaction, now: float) -> None:
-        """Nobody answered."""
+        """Report 408 because the transaction timed out."""
         self.finish(UNANSWERED)
 
     def transport_failed(self, transaction: Transaction, now: float) -> None:
-        """It could not leave."""
+        """Report 503 because the request could not be sent."""
         self.finish(UNREACHABLE)
 
     def released(self, transaction: Transaction) -> None:
-        """The transaction is over: let go of it."""
+        """Drop the reference to the terminated transaction."""
         self.client = None
 
     def fire(self, timer: int, now: float) -> None:
-        """An INVITE that has had a provisional response and no other for too long."""
+        """Cancel an INVITE that has been ringing too long; abandon it if the CANCEL fails."""
         client, layer = self.client, self.worker.layer
         if client is not None and timer == CANCEL_PATIENCE and client.state == State.PROCEEDING:
-            layer.abandon(client)  # no timer of its own would ever end it (§9.1)
+            layer.abandon(client)  # no transaction timer would ever end it (§9.1)
         if self.finished or client is None:
             return
         self.finish(0)
@@ -166,8 +168,8 @@ class ClientRequest(TransactionUser):
         layer.timers.start(now, layer.transaction_timeout, self, CANCEL_PATIENCE)
 
     def finish(self, status: int) -> None:
-        """Tell how it was answered."""
+        """Call `report` with the final status, at most once."""
         if not self.finished:
             self.finished = True
-            report, self.report = self.report, ignore  # who is told may keep us: no cycle stays
+            report, self.report = self.report, ignore  # break a possible reference cycle
             report(status)

@@ -1,4 +1,4 @@
-"""What every request of one worker works with: a passive record of collaborators and the time."""
+"""The per-worker context that all requests share: its services and the current time."""
 
 from __future__ import annotations
 
@@ -31,14 +31,14 @@ if TYPE_CHECKING:
 
 
 class EventLog(Protocol):
-    """Where events go; `event` is a constant phrase, what varies goes into fields."""
+    """The logging interface; `event` is a constant phrase, and variable data goes into fields."""
 
     @property
     def remembers(self) -> bool:
-        """Whether there is a history: ask before composing an event."""
+        """True if the event history is enabled; check this before building an `Event`."""
 
     def keep(self, event: Event) -> None:
-        """Have something remembered in it."""
+        """Add an event to the history."""
 
     def debug(self, event: str, **fields: object) -> None:
         """Log at level debug."""
@@ -54,12 +54,12 @@ class EventLog(Protocol):
 
 
 ReplyHandler = Callable[[Any, Any], None]  # (request, reply)
-# resolve(host, port, transport, callback): callback gets a Located, once, perhaps at once
+# resolve(host, port, transport, callback): callback gets one `Located`, possibly at once
 Resolve = Callable[[bytes, int, bytes, Callable[[Any], None]], None]
 
 
 class WorkerContext:
-    """One worker's collaborators. The worker sets `now`, `wall` and `wall_ms` each turn."""
+    """One worker's services and clock; `now`, `wall` and `wall_ms` are set each loop iteration."""
 
     def __init__(
         self,
@@ -74,7 +74,7 @@ class WorkerContext:
         timer_c: float,
         request_class: Any,
     ) -> None:
-        # what all requests need
+        # needed by all requests
         self.layer = layer
         self.signer = signer
         self.identity = identity
@@ -83,34 +83,34 @@ class WorkerContext:
         self.resolve = resolve
         self.request_class = request_class  # the subclass of ProxyRequest that policies receive
         self.features = Features()
-        self.literals: dict[bytes, Address] = {}  # URIs and addresses seen as text
-        # what other processes of this node tell a worker: the first byte says which of these it is
+        self.literals: dict[bytes, Address] = {}  # cache of IP literal targets
+        # handlers for messages from this node's other processes, by first byte
         self.internal_messages: dict[int, Callable[[bytes], None]] = {}
-        # hand_over(listener, sockaddr, data): whether it was another worker's and has gone there
+        # hand_over(listener, sockaddr, data): True if it was passed to its owning worker
         self.hand_over: Callable[[int, bytes, bytes], bool] | None = None
-        self.tell_nodes: Callable[[bytes], None] | None = None  # with our address, of a message
-        # the time of this turn of the worker, and how long others may take
+        self.tell_nodes: Callable[[bytes], None] | None = None  # sends a message to anycast peers
+        # the time of this loop iteration, and timeouts
         self.now, self.wall, self.wall_ms, self.timer_c = 0.0, 0, 0, timer_c
-        self.answer_time = 0.0  # seconds that an INVITE may wait for one, if no policy says it
-        self.trying_after = 0.2  # seconds for an INVITE's first answer (§17.2.1)
-        self.failover = 4.0  # seconds of silence until the next address of a name is tried
-        # what is admitted
+        self.answer_time = 0.0  # default INVITE timeout in seconds; 0: none
+        self.trying_after = 0.2  # seconds until 100 Trying (§17.2.1)
+        self.failover = 4.0  # seconds without a response until DNS failover
+        # admission control
         self.emergency = EmergencyNames(EMERGENCY)
         self.shedder = Shedder(OverloadRules())
         # the policy, and what it waits for
-        self.on_reply: ReplyHandler | None = None  # the policy's, if it has one
+        self.on_reply: ReplyHandler | None = None  # the policy's function, if defined
         self.mistakes = PolicyFaults()
         self.pendings = Pendings(layer.timers, counters)
-        # phones
+        # registrar and reachability of phones
         self.clock = HybridClock()
         self.registrar = Registrar(location, rules, self.clock, Faults(), Witness(log).tell)
-        self.nat_pings: NatPings | None = None  # of a worker that keeps phones reachable
-        self.flows: Flows | None = None  # open connections; None: there is nothing but UDP
-        self.large_requests: LargeRequests | None = None  # those that go by TCP
-        self.dialogs: Tracker | None = None  # None: calls are not tracked
+        self.nat_pings: NatPings | None = None  # set if NAT keepalives are sent
+        self.flows: Flows | None = None  # open connections; None: UDP only
+        self.large_requests: LargeRequests | None = None  # switches large requests to TCP
+        self.dialogs: Tracker | None = None  # None: dialog tracking is off
 
     def set_time(self, monotonic: float, wall_ms: int) -> None:
-        """The time of this turn: monotonic seconds and wall-clock milliseconds."""
+        """Set the time of this loop iteration: monotonic seconds and wall-clock milliseconds."""
         self.now = monotonic
         self.wall_ms = wall_ms
         self.wall = wall_ms // 1000

@@ -8,9 +8,9 @@ from proxy.sip.message import Message, parse
 
 
 def raise_number(relay: Relay, by: int) -> None:
-    """Let a request go on with a higher number than it came with, as one with credentials does.
+    """Increase the CSeq of a forwarded request by `by`, e.g. to resend it with credentials.
 
-    0 takes that back; answers with the higher number are still put right.
+    0 undoes the increase; responses with the higher CSeq are still translated back.
     """
     message = relay.message
     relay.number = message.cseq
@@ -19,12 +19,12 @@ def raise_number(relay: Relay, by: int) -> None:
 
 
 def number_sent(relay: Relay) -> int:
-    """The CSeq with which a request goes on that came with another."""
+    """Return the outgoing CSeq number of a request whose CSeq was changed."""
     return int(relay.amended().given(CSEQ).split()[0])
 
 
 def answered_as(message: Message, number: int) -> Message:
-    """The response as its request's sender has to see it."""
+    """Return a copy of a response with its CSeq number set to `number`."""
     index = message.first_of(CSEQ)
     start, end = message.value_start[index], message.value_end[index]
     value = b"%d %b" % (number, message.cseq_method.encode())

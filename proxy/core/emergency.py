@@ -1,7 +1,7 @@
-"""Which calls are emergency calls: overload control, rate limits and the flood guard let them pass.
+"""Detection of emergency calls, which bypass overload control, rate limits and flood guard.
 
-The names of `[routing] emergency` are numbers as they are dialled, service URNs (RFC 5031), and
-namespaces of Resource-Priority (RFC 4412).
+`[routing] emergency` lists dialled numbers, service URNs (RFC 5031) and Resource-Priority
+namespaces (RFC 4412).
 """
 
 from __future__ import annotations
@@ -12,13 +12,13 @@ from collections.abc import Sequence
 from proxy.sip.message import Message
 from proxy.sip.uri import Uri
 
-EMERGENCY = (b"112", b"911", b"urn:service:sos", b"esnet")  # unless configured
+EMERGENCY = (b"112", b"911", b"urn:service:sos", b"esnet")  # default
 SOS = re.compile(rb"urn:service:sos(?![\w-])", re.IGNORECASE)  # RFC 5031
-LOOKED_AT = 2_048  # bytes of a datagram that nobody has read yet
+LOOKED_AT = 2_048  # bytes searched in an unparsed datagram
 
 
 class EmergencyNames:
-    """What makes a call an emergency call."""
+    """Matcher for the configured emergency numbers, service URNs and priority namespaces."""
 
     def __init__(self, names: Sequence[bytes]) -> None:
         words = [name.lower() for name in names]
@@ -36,10 +36,10 @@ class EmergencyNames:
         self._unread = re.compile(b"|".join((first, to, line)), re.IGNORECASE)
 
     def has(self, request: Message) -> bool:
-        """Whether a request belongs to an emergency call."""
+        """Return True if a request belongs to an emergency call."""
         if self._called.match(request.request_uri) or self._called.match(request.to_uri):
             return True
-        data = request.data  # this is asked of every request that is to be refused
+        data = request.data  # cheap pre-check: this runs for every request about to be rejected
         if data.find(b"esource-") < 0 and data.find(b"ESOURCE-") < 0:
             return False
         return any(self._space.search(value) for value in request.named(b"Resource-Priority"))
@@ -49,18 +49,18 @@ class EmergencyNames:
         return self._called.match(request.request_uri) is not None
 
     def dialled(self, uri: Uri) -> bytes:
-        """The user part of a Request-URI as gateways know it: for `sos`, the first number."""
+        """Return the number to route on: the user part, or the first emergency number for a URN."""
         is_sos = uri.scheme == b"urn" and (SOS.match(uri.raw) or self._called.match(uri.raw))
         return self.numbers[0] if is_sos and self.numbers else uri.user
 
     def is_number(self, user: bytes) -> bool:
-        """Whether a user part is an emergency number: no gateway gets another one for it."""
+        """Return True if a user part is an emergency number, which gateways never rewrite."""
         return user.partition(b";")[0].removeprefix(b"+") in self.numbers
 
     def addresses(self, domain: bytes) -> list[bytes]:
-        """The URIs of the numbers."""
+        """Return a SIP URI in `domain` for each emergency number."""
         return [b"sip:" + number + b"@" + domain for number in self.numbers]
 
     def are_in(self, datagram: bytes) -> bool:
-        """The same for what has not been parsed."""
+        """Return True if an unparsed datagram appears to belong to an emergency call."""
         return self._unread.search(datagram[:LOOKED_AT]) is not None

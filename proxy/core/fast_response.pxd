@@ -1,4 +1,4 @@
-"""Types of the short way of responses."""
+"""Cython declarations for the response fast path."""
 
 from proxy.core.context cimport WorkerContext
 

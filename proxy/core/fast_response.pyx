@@ -1,10 +1,10 @@
-"""An ordinary response, compared with the request that it answers and passed on as it lies there.
+"""Fast path that forwards an ordinary 1xx or 2xx by comparing it with its request, unparsed.
 
-A 1xx or 2xx repeats what was sent: our Via, those below it, From, Call-ID and CSeq. What is the
-same byte for byte needs no parser. `passed_on` finds the branch in the first line behind the status
-line, compares, looks through the other lines for what a proxy has to act on, and sends all but our
-Via upstream. A dialog that learns from it gets a Message made of the same comparison. Whatever else
-it meets, it gives up before it has changed anything, and the general code begins anew.
+Such a response repeats the request's Vias, From, Call-ID and CSeq, and identical bytes need no
+parser. `passed_on` finds the branch in the first header line, compares those headers, scans the
+others for anything that a proxy must act on, and forwards everything but our Via. For dialog
+tracking it builds a `Message` from the same scan. In any other case it stops without side effects,
+and the general path starts over.
 """
 
 cimport cython
@@ -75,23 +75,23 @@ cdef unsigned long long CALL_ID_IS = int.from_bytes(b"Call-ID:", "little")
 cdef unsigned long long CONTACT_IS = int.from_bytes(b"Contact:", "little")
 cdef unsigned long long FOUR = 0xFFFFFFFF
 cdef unsigned long long SIX = 0xFFFFFFFFFFFF
-cdef unsigned long long FIVE = 0xFFFFFFFFFF  # bytes of a word
+cdef unsigned long long FIVE = 0xFFFFFFFFFF  # masks for the first bytes of a word
 
 
 cdef struct Found:
     int body_start
     int body_end
-    int contact  # where its value starts; 0 for none
+    int contact  # offset of the Contact value; 0 for none
     int contact_end
 
 
 cdef inline int ends_line(Bytes p, int i) noexcept:
-    """Whether a header line ends here, and does not go on behind a fold."""
+    """Return True if a header line ends at offset `i` and is not folded."""
     return p[i] == c"\r" and p[i + 1] == c"\n" and p[i + 2] != c" " and p[i + 2] != c"\t"
 
 
 cdef inline int branch_at(WorkerContext worker, Bytes p, int end, int listener) noexcept:
-    """Where the branch lies, if the first header is a Via as we write it; else 0."""
+    """Return the offset of the branch if the first header is a Via in our format, else 0."""
     cdef int line
     cdef bytes via
     cdef int size
@@ -112,7 +112,7 @@ cdef inline int branch_at(WorkerContext worker, Bytes p, int end, int listener) 
 
 
 cdef inline int behind_way(Bytes p, int i, int end, Address source) noexcept:
-    """Where our Via ends whose branch ends at `i`, if it names the caller's connection; else 0."""
+    """Return the end of our Via, whose branch ends at `i`; 0 if its flow is not `source`'s."""
     cdef int size
     if source.flow == 0:
         return i if ends_line(p, i) else 0
@@ -126,7 +126,7 @@ cdef inline int behind_way(Bytes p, int i, int end, Address source) noexcept:
 
 
 cdef bint is_awaited(WorkerContext worker, bytes data, int listener) except -1:
-    """Whether this may be such a response; memory fetches what it will be matched with."""
+    """Return True if the fast path may apply, and prefetch the transaction's hash bucket."""
     cdef Bytes p = data
     cdef int at = branch_at(worker, p, <int>PyBytes_GET_SIZE(data), listener)
     cdef Matching clients
@@ -138,7 +138,7 @@ cdef bint is_awaited(WorkerContext worker, bytes data, int listener) except -1:
 
 
 cdef Transaction client_of(Matching clients, Bytes branch):
-    """The latest client transaction with this branch."""
+    """Return the latest client transaction with this branch, or None."""
     cdef Py_hash_t mark = spread(branch, COOKIE_BYTES)
     cdef Matched one = clients.places[mark & clients.mask]
     while one is not None:
@@ -153,7 +153,7 @@ cdef Transaction client_of(Matching clients, Bytes branch):
 
 
 cpdef bint passed_on(WorkerContext worker, bytes data, int listener) except -1:
-    """Send a response upstream; False, and nothing has changed, where more has to be known."""
+    """Forward a response upstream by the fast path; False (no side effects) if it cannot."""
     cdef Bytes p = data
     cdef int end = <int>PyBytes_GET_SIZE(data)
     cdef int at = branch_at(worker, p, end, listener)
@@ -165,7 +165,7 @@ cpdef bint passed_on(WorkerContext worker, bytes data, int listener) except -1:
     cdef Fork context
     cdef Counters counts
     cdef bytes datagram = None
-    cdef Message message = None  # for a dialog that learns from it
+    cdef Message message = None  # built only for dialog tracking
     cdef char *room
     if at == 0:
         return False
@@ -213,7 +213,7 @@ cpdef bint passed_on(WorkerContext worker, bytes data, int listener) except -1:
         branch.datagram = datagram
         branch.edits = ()
         if message is None or (found.contact and not branch.target.received):
-            branch.reached = b""  # is_reached() has seen to it
+            branch.reached = b""  # already checked by `is_reached`
         elif found.contact:
             context.find_callee(message, branch, client)
         if status < 200:
@@ -226,7 +226,7 @@ cpdef bint passed_on(WorkerContext worker, bytes data, int listener) except -1:
 cdef inline void enter(
     Message made, int index, int number, int start, int value, int end
 ) noexcept:
-    """Note a header line as parse() does."""
+    """Record a header line's offsets in a `Message`, as `parse` does."""
     made.header_id[index] = number
     made.name_start[index] = start
     made.value_start[index] = value
@@ -240,7 +240,7 @@ cdef inline void enter(
 
 
 cdef inline void shift(int *to, int *at, int by) noexcept:
-    """An address as scan_name_addr() has it, of the same text elsewhere."""
+    """Copy the offsets of a scanned name-addr, shifted by `by` bytes."""
     cdef int slot
     for slot in range(18):
         to[slot] = at[slot] + by if at[slot] >= 0 else -1
@@ -248,7 +248,7 @@ cdef inline void shift(int *to, int *at, int by) noexcept:
 
 
 cdef int fill_in(Message made, int status, Message sent, bytes branch) except -1:
-    """What parse() would find in a response whose lines are noted, and repeat those of `sent`."""
+    """Complete a response's `Message` fields from its request `sent`, as `parse` would."""
     cdef Bytes p = made.data
     cdef int at = made._first[FROM] - 1
     cdef int to = made._first[TO] - 1
@@ -273,7 +273,7 @@ cdef int fill_in(Message made, int status, Message sent, bytes branch) except -1
 
 
 cdef inline int usual_name(Bytes p, int *i, int end) noexcept:
-    """The number of a header that all messages have, and past its colon; 0 for any other."""
+    """Return the ID of a common header at the offset and skip its colon; 0 for any other."""
     cdef unsigned long long word
     if i[0] + 8 > end:
         return 0
@@ -300,7 +300,7 @@ cdef inline int usual_name(Bytes p, int *i, int end) noexcept:
 
 
 cdef inline int behind(Bytes p, int i, int end, Bytes text, int start, int stop) noexcept:
-    """Where what repeats text[start:stop] ends; -1 where something else stands at `i`."""
+    """Return the end offset if `p` at `i` equals text[start:stop], else -1."""
     cdef int after = i + stop - start
     return after if after <= end and same_bytes(p, i, text, start, stop - start) else -1
 
@@ -308,20 +308,20 @@ cdef inline int behind(Bytes p, int i, int end, Bytes text, int start, int stop)
 cdef bint repeats(
     Bytes p, int i, int end, Relay relay, Found *found, Message made
 ) except -1:
-    """Whether the headers from `i` on repeat those of the request, and parse() takes the others.
+    """Return True if the headers from `i` on match the request's and the rest are well-formed.
 
-    Ours, the topmost Via, stands before them. `made`, if it is wanted, gets all lines.
+    Our own Via precedes `i`. If `made` is given, all header lines are recorded in it.
     """
     cdef Message sent = relay.message
     cdef Bytes q = sent.data
     cdef unsigned long long seen = 0
     cdef unsigned long long one = 1
     cdef int count = 1
-    cdef int via = sent._first[VIA] - 1  # the next that has to come
+    cdef int via = sent._first[VIA] - 1  # the next expected Via
     cdef int start, value, number, index, size, length_at, length_end
     cdef long long length
     if sent.via_at[13] != sent.value_end[via]:
-        return False  # several in one line
+        return False  # several values in one line
     length_at = length_end = found.contact = found.contact_end = 0
     found.body_start = found.body_end = 0
     while p[i] != c"\r":
@@ -369,7 +369,7 @@ cdef bint repeats(
             size = i
             i = span_printable(p, i, end, PRINTABLE)
             if p[i - 1] == c" ":
-                return False  # to be trimmed
+                return False  # needs trimming
             if number == CONTACT:
                 if found.contact == 0:
                     found.contact = size
@@ -397,7 +397,7 @@ cdef bint repeats(
         return False
     found.body_start = i + 2
     if not length_at:
-        return False  # the parser may have to give it one
+        return False  # the parser may have to add Content-Length
     length = scan_number(p, length_at, length_end, DATAGRAM_BYTES)
     if not 0 <= length <= end - found.body_start:
         return False
@@ -416,7 +416,7 @@ cdef bint repeats(
 cdef bint is_reached(
     Bytes p, Found *found, Fork context, Branch branch, Transaction client
 ) except -1:
-    """Whether the callee is where its Contact says, or the caller knows where that is."""
+    """Return True if the callee's Contact is reachable or the caller has its real address."""
     cdef Target target = branch.target
     cdef Address seen = client.address
     cdef bytes text

@@ -1,8 +1,8 @@
-"""The response context of a forwarded request (RFC 3261 §16.7): its branches, and their answers.
+"""The response context of a forwarded request (RFC 3261 §16.7): its branches and responses.
 
-Targets of equal q are tried in parallel, groups of falling q one after the other. Every 1xx and
-2xx goes upstream at once; of the failures the best one, when all branches are final and the user
-of the fork (the request's policy) has not thought of something else.
+Targets with equal q are forked in parallel, and groups of descending q serially. Every 1xx and 2xx
+is forwarded upstream at once. The best failure is forwarded when all branches are final and the
+request's policy takes no other action.
 """
 
 from __future__ import annotations
@@ -61,64 +61,64 @@ from proxy.transaction.timers import Timed
 
 NOBODY = TransactionUser()
 NOTHING = b""
-MAX_FORWARDS = 70  # of requests of our own
+MAX_FORWARDS = 70  # for locally generated requests
 
-# Why a phone stops ringing: without these it lists a missed call (RFC 3326 §3.1).
+# Reason headers for CANCEL; without them a phone lists a missed call (RFC 3326 §3.1).
 ELSEWHERE = b'Reason: SIP;cause=200;text="Call completed elsewhere"\r\n'
 REFUSED = b'Reason: SIP;cause=%d;text="%b"\r\n'
 
-# In place of the request once its 2xx has gone: for 64*T1 it would be most of a call's memory.
+# Replaces the request after its 2xx: kept for 64*T1, it would be most of a call's memory.
 SPENT = cast("Relay", None)
 
 
 class ForkUser(TransactionUser):
-    """Who is told that a fork has come to its end."""
+    """Interface of the owner of a fork, which is notified of the fork's outcome."""
 
     def settled(self, context: Fork, now: float) -> None:
-        """All branches are final and none succeeded; `forward_best` has not happened yet."""
+        """Handle the failure of all branches; `Fork.forward_best` has not been called yet."""
 
     def succeeded(self, context: Fork, now: float) -> None:
-        """The first 2xx has been forwarded."""
+        """Handle the success of the fork, after its first 2xx was forwarded."""
 
     def left(self) -> None:
-        """Another node sees to the request."""
+        """Handle the takeover of the request by another node."""
 
 
 class Fork(BranchUser):
-    """All branches of one request, and the server transaction their answers go to."""
+    """All branches of one forwarded request, and the server transaction for their responses."""
 
     def begin(
         self, user: ForkUser, worker: WorkerContext, relay: Relay, server: Transaction
     ) -> None:
-        """What there is at first; arguments of `__init__` would cost more."""
+        """Initialise the fork; this is cheaper than passing arguments to `__init__`."""
         self.worker = worker
         self.relay = relay
         self.server = server
         self.branches: list[Branch] = []
         self.final_status = 0
         self.cancelled = False
-        self.reason = b""  # of our CANCELs, whole lines (RFC 3326)
+        self.reason = b""  # Reason header lines for our CANCELs (RFC 3326)
         self.number = relay.number
         self.invite = relay.invite
-        self.within = len(relay.message.to_tag) > 0  # a dialog that there is already
+        self.within = len(relay.message.to_tag) > 0  # True for an in-dialog request
         self.dialog_key = self.did = NOTHING
-        self.calls: DialogObserver | None = None  # who hears of it, if the call is tracked
+        self.calls: DialogObserver | None = None  # set if the dialog is tracked
         self.rewriter = None
         self.user: ForkUser | None = user
-        self.waiting: list[list[Target]] | None = None  # groups of equal q, the best last
-        self.turns = 1  # groups that have to share the breadth
+        self.waiting: list[list[Target]] | None = None  # untried groups of equal q, the best last
+        self.turns = 1  # number of serial groups that share Max-Breadth
         self.open = 0
         self.unheeded = 0
-        self.rings_on = False  # the others do after a 6xx
-        self.hides = relay.hiding is not None  # the sides from each other
-        self.silence = 0.0  # seconds that the policy gives each address for a sign of life
+        self.rings_on = False  # if True, a 6xx does not cancel the other branches
+        self.hides = relay.hiding is not None  # topology hiding is on
+        self.silence = 0.0  # per-address response timeout in seconds, set by the policy
 
     # -- starting ---------------------------------------------------------------------------
 
     def start(self, targets: list[Target], now: float) -> None:
-        """Try the targets of the best q, at most BRANCHES, those of equal q at the same time.
+        """Fork to at most BRANCHES targets by descending q, with equal q in parallel.
 
-        A NOTIFY goes to all of them at once.
+        A NOTIFY goes to all targets at once.
         """
         groups = grouped(targets)
         if len(groups) > 1 and self.relay.message.method == "NOTIFY":
@@ -134,7 +134,7 @@ class Fork(BranchUser):
         self.start_next(now)
 
     def start_one(self, target: Target, now: float) -> None:
-        """Try a single target: what `start` comes to for most requests."""
+        """Start a branch to a single target; a shortcut for `start` in the common case."""
         breadth = self.relay.breadth()
         self.open += 1
         if breadth < self.open:
@@ -143,10 +143,10 @@ class Fork(BranchUser):
             self.start_branch(target, breadth, now)
 
     def start_next(self, now: float) -> None:
-        """Open the branches of the next group; each may open an equal share of the breadth.
+        """Start the branches of the next q group, each with an equal share of Max-Breadth.
 
-        When the request has come back to us, the groups share it as well: registrations at each
-        other that are tried one after the other multiply like those tried at the same time.
+        If the request has spiralled, the serial groups share the breadth too, because bindings that
+        point at each other multiply requests in serial forking just as in parallel forking.
         """
         breadth = self.relay.breadth() // self.turns
         if not self.waiting:
@@ -162,19 +162,19 @@ class Fork(BranchUser):
             self.start_branch(target, breadth // len(group), now)
 
     def shut_out(self, target: Target, now: float) -> None:
-        """RFC 5393 §5.3.3.3: there is no breadth left for a target."""
+        """Fail a target with 440 because Max-Breadth is used up (RFC 5393 §5.3.3.3)."""
         branch = self.add_branch(target, 0)
         self.close(branch, 440, None, now)
 
     def add_branch(self, target: Target, breadth: int) -> Branch:
-        """One branch more."""
+        """Create a branch for a target and add it to the fork, without sending it."""
         branch = Branch.__new__(Branch)
         branch.begin(self, target, breadth)
         self.branches.append(branch)
         return branch
 
     def tried_before(self, branch: Branch) -> int:
-        """How often the target of a branch was tried before: each try has its own branch."""
+        """Count the earlier branches to the same target, so that each gets a unique Via branch."""
         times = 0
         target = branch.target
         for other in self.branches:
@@ -190,7 +190,7 @@ class Fork(BranchUser):
         return times
 
     def start_branch(self, target: Target, breadth: int, now: float) -> None:
-        """Find out where a target is; calls at once when no name has to be resolved."""
+        """Add a branch and resolve its target; send at once if no DNS lookup is needed."""
         branch = self.add_branch(target, breadth)
         if target.sleeper is not None:
             for feature in self.worker.features.delay_branch:
@@ -210,16 +210,16 @@ class Fork(BranchUser):
             self.listen_for(branch, self.silence, now)
 
     def listen_for(self, branch: Branch, seconds: float, now: float) -> None:
-        """Give a branch so long to say something; 0: as long as its transaction does."""
+        """Start a branch's response timeout; 0 leaves it to the transaction's timers."""
         if seconds > 0:
             seconds = rounded(seconds)
             branch.silent_at = now + seconds
             self.worker.layer.timers.start(now, seconds, branch, SILENCE)
 
     def located(self, branch: Branch, located: Located) -> None:
-        """A branch knows where to go, or that it cannot be known."""
+        """Send a branch once its DNS lookup completes, or fail it with 503."""
         now = self.worker.now
-        if self.final_status or branch.given_up:  # an INVITE's would have been closed
+        if self.final_status or branch.given_up:  # an INVITE branch would already be closed
             self.close(branch, 487, None, now)
         elif located.targets:
             branch.addresses = located.targets
@@ -229,7 +229,7 @@ class Fork(BranchUser):
             self.close(branch, 503, None, now)
 
     def call(self, branch: Branch, now: float) -> None:
-        """Send the request of a branch to the address whose turn it is."""
+        """Send a branch's request to its current address."""
         worker = self.worker
         relay = self.relay
         address = branch.address
@@ -266,7 +266,8 @@ class Fork(BranchUser):
                 return
         branch.state = CALLING
         method = relay.message.method
-        call = self.server.call if relay.hiding is None else 0  # it may have another Call-ID
+        # topology hiding may change the Call-ID
+        call = self.server.call if relay.hiding is None else 0
         branch.client = worker.layer.send_request(
             name, method, datagram, address, listener, branch, now, call
         )
@@ -283,7 +284,7 @@ class Fork(BranchUser):
             self.listen_for(branch, worker.failover, now)
 
     def go_by_stream(self, branch: Branch, address: Address, now: float) -> bool:
-        """Send a large request by TCP first; False where it goes by UDP."""
+        """Try TCP first for a large request; return False if it should go by UDP."""
         large_requests = self.worker.large_requests
         assert large_requests is not None
         way = large_requests.way(self.relay.message, branch.target, address, now)
@@ -294,10 +295,13 @@ class Fork(BranchUser):
         self.call(branch, now)
         return True
 
-    # -- answers ----------------------------------------------------------------------------
+    # -- responses --------------------------------------------------------------------------
 
     def receive(self, branch: Branch, message: Message, now: float) -> None:
-        """A response on a branch (§16.7); BadMessage, and no change, if it has but one Via."""
+        """Handle a response on a branch (§16.7).
+
+        Raises BadMessage, without changing state, if the response has only our Via.
+        """
         status = message.status
         if message.via_count == 1:
             message = topology_of(self.worker).restore_response(message)
@@ -306,7 +310,7 @@ class Fork(BranchUser):
             message = answered_as(message, self.number)
         if status > 100:
             client = branch.client
-            branch.edits = ()  # those of the one before were for its lines
+            branch.edits = ()  # earlier edits refer to the previous response's lines
             if status < 300 and client is not None and message.has(CONTACT):
                 self.find_callee(message, branch, client)
             if may_withhold(message):
@@ -323,14 +327,14 @@ class Fork(BranchUser):
             self.close(branch, status, message, now)
 
     def spoil(self, branch: Branch, message: Message, error: BadMessage, now: float) -> None:
-        """A response with no Via but ours has nowhere to go; a final one ends its branch."""
+        """Drop a response that has no Via but ours; a final one fails its branch with 502."""
         self.worker.counters.add(DROP_REPLIES, 1)
         self.worker.log.debug("response unusable", target=branch.target.uri, error=error.reason)
         if message.status >= 200 and branch.state != FINAL:
             self.close(branch, 502, None, now)
 
     def progress(self, branch: Branch, status: int, message: Message | None, now: float) -> None:
-        """A provisional response: goes upstream, puts off timer C, lets a CANCEL out."""
+        """Handle a provisional response: forward it, reset timer C, send any pending CANCEL."""
         if branch.state == FINAL:
             return
         branch.state = PROCEEDING
@@ -345,7 +349,7 @@ class Fork(BranchUser):
             self.cancel_branch(branch, now)
 
     def succeed(self, branch: Branch, status: int, message: Message | None, now: float) -> None:
-        """A 2xx: every one of them goes upstream, and the other branches are cancelled."""
+        """Forward a 2xx upstream (every one for an INVITE) and cancel the other branches."""
         first = self.final_status == 0
         if first or self.invite:
             self.forward(status, message, branch, now)
@@ -370,23 +374,23 @@ class Fork(BranchUser):
             self.relay = SPENT
 
     def fail(self, branch: Branch, status: int, now: float) -> None:
-        """A branch that did not answer: its next address, or the end of it."""
+        """Handle a timeout or transport error: try the next address, or close the branch."""
         if branch.state == FINAL or (branch.client is not None and self.leave(now)):
             return
         if not self.try_next_address(branch, now):
             self.close(branch, status, None, now)
 
     def try_next_address(self, branch: Branch, now: float) -> bool:
-        """RFC 3263 §4.3: failover is a new transaction with a new branch."""
+        """Fail over to the next address as a new transaction (RFC 3263 §4.3); False if none."""
         if branch.attempt + 1 >= len(branch.addresses) or branch.given_up or self.final_status:
             return False
         branch.attempt += 1
-        branch.silent_at = float("inf")  # the time of the address before is not that of this one
+        branch.silent_at = float("inf")  # the previous address's timeout no longer applies
         self.call(branch, now)
         return True
 
     def try_other_flow(self, branch: Branch, now: float) -> None:
-        """A phone was not reached by its newest flow: by the next one (RFC 5626 §7)."""
+        """Start a branch over the phone's next outbound flow, if it has one (RFC 5626 §7)."""
         other = branch.target.other_flow
         if other is not None and not self.final_status:
             other.headers = branch.target.headers
@@ -394,7 +398,7 @@ class Fork(BranchUser):
             self.start_branch(other, branch.breadth, now)
 
     def close(self, branch: Branch, status: int, message: Message | None, now: float) -> None:
-        """A branch has failed with `status`, from the network or (no message) found here."""
+        """Close a branch that failed with `status`; `message` is None for a local failure."""
         branch.state = FINAL
         if branch.client is None:
             branch.context = None
@@ -418,19 +422,19 @@ class Fork(BranchUser):
                 self.cancel_open(now)
         if self.open == 0 and not self.final_status:
             if self.unheard():
-                self.tell_silent(branch, message)  # who leaves says no more
+                self.tell_silent(branch, message)  # before `leave`, which stops dialog updates
                 if self.leave(now):
                     return
             self.exhausted(now)
         self.tell_silent(branch, message)
 
     def tell_silent(self, branch: Branch, message: Message | None) -> None:
-        """A phone rings no more. While the call goes on all the same, its lamp has to know."""
+        """Report an ended INVITE branch to dialog tracking (for BLF) while the fork continues."""
         if self.calls is not None and self.invite and not self.final_status:
             self.calls.on_branch_ended(self, branch, message)
 
     def exhausted(self, now: float) -> None:
-        """No branch is left: the next group, or the user."""
+        """With no branch open, start the next q group or notify the fork's owner."""
         if self.waiting and not self.cancelled:
             self.start_next(now)
             return
@@ -441,9 +445,10 @@ class Fork(BranchUser):
     # -- upstream ---------------------------------------------------------------------------
 
     def assure(self, now: float) -> None:
-        """100 upstream, once, for a request that has waited long enough (RFC 4320 §4.1).
+        """Send one 100 Trying upstream for a slow non-INVITE request (RFC 4320 §4.1).
 
-        An INVITE has that, and is about to be sent again, unless another node has the answers.
+        For an INVITE, which already had its 100, check before retransmitting whether another node
+        receives the responses.
         """
         if self.invite:
             self.leave(now)
@@ -455,14 +460,14 @@ class Fork(BranchUser):
             self.server.respond(100, trying, now)
 
     def find_callee(self, message: Message, branch: Branch, client: Transaction) -> None:
-        """Where the sender of a response is, and what has to be changed for the caller to know."""
+        """Record a responder's real address, and the header edits that tell the caller of it."""
         target = branch.target
         reached = where_is(message, target, client.address)
         if not reached and self.within and self.calls is None:
             reached = still_at(message, target, client.address)
         branch.reached = reached
         if not reached or (target.received and names_target(message, target.uri)):
-            return  # it is where its Contact says, or the caller knows
+            return  # its Contact is reachable, or the caller already has the address
         contact = target_of(message)
         if not self.within:
             route = self.worker.identity.route_by(client.listener, target.our_name)
@@ -471,7 +476,7 @@ class Fork(BranchUser):
             branch.edits = ((message.first_of(CONTACT), contact_at(contact, reached)),)
 
     def forward(self, status: int, message: Message | None, branch: Branch, now: float) -> None:
-        """Send a branch's response upstream with our Via taken off (§16.7 steps 3 and 9)."""
+        """Forward a branch's response upstream without our Via (§16.7 steps 3 and 9)."""
         datagram = branch.datagram
         branch.datagram = b""
         if self.rewriter is not None and message is not None:
@@ -485,13 +490,13 @@ class Fork(BranchUser):
             self.final_status = status
         sent = self.server.respond(status, datagram, now)
         if not sent and 200 <= status < 300:
-            # §16.7 step 5: a 2xx to an INVITE goes up even after another final response
+            # §16.7 step 5: a 2xx to an INVITE is forwarded even after another final response
             self.worker.layer.send(datagram, self.server.address, self.server.listener)
         self.worker.counters.add(FWD_REPLIES, 1)
         self.worker.counters.add(TM_RELAYED_REPLIES, 1)
 
     def forward_best(self, now: float) -> None:
-        """All has failed, and the user has thought of nothing else: the best failure goes up."""
+        """Forward the best failure response upstream after all branches have failed."""
         self.user = None
         if not self.final_status:
             chosen = self.chosen()
@@ -502,10 +507,10 @@ class Fork(BranchUser):
         self.rewriter = None
 
     def send_failure(self, chosen: Branch, now: float) -> None:
-        """Send the failure of one branch upstream, or what it becomes (§16.7 steps 6 to 9)."""
+        """Send one branch's failure upstream, or a local substitute (§16.7 steps 6 to 9)."""
         message = chosen.response
         if message is None or message.status == 503 or (message.status == 408 and not self.invite):
-            # a 503 of one target is not ours to pass on (§16.7 step 6)
+            # a downstream 503 must not be forwarded (§16.7 step 6)
             self.refuse(self.local_status(chosen.status), now)
             return
         others = [one.response for one in self.branches if one.response is not None]
@@ -525,15 +530,16 @@ class Fork(BranchUser):
         self.worker.counters.add(TM_RELAYED_REPLIES, 1)
 
     def forget_failures(self) -> None:
-        """Timer C holds branches for minutes: not their messages as well."""
+        """Free the stored failure responses, because timer C keeps branches for minutes."""
         for branch in self.branches:
             branch.response = None
             branch.datagram = b""
 
     def chosen(self, first: int = 0) -> Branch:
-        """The branch whose failure is the best to pass on; 487 to a caller who has hung up.
+        """Return the branch with the best failure response; prefer 487 if the caller cancelled.
 
-        Of those from number `first` on: what came of a later relay alone, if it has tried anybody.
+        Only branches from index `first` on are considered, if there are any: those of a later
+        `relay()` call.
         """
         branches = self.branches[first:] if 0 < first < len(self.branches) else self.branches
         if len(branches) == 1:
@@ -545,25 +551,25 @@ class Fork(BranchUser):
         return branches[best([one.status for one in branches])]
 
     def best_status(self, first: int = 0) -> int:
-        """The status that `forward_best` would send if those branches were all."""
+        """Return the status that `forward_best` would send for the branches from `first` on."""
         chosen = self.chosen(first)
         if chosen.response is None or chosen.status == 503:
             return self.local_status(chosen.status)
         return chosen.status
 
     def local_status(self, status: int) -> int:
-        """What a failure found here becomes upstream."""
+        """Map a locally generated failure status to the status that is sent upstream."""
         if self.cancelled:
             return 487
-        if status == FLOW_FAILED:  # the registrar that calls along our Path has to know
+        if status == FLOW_FAILED:  # a registrar that routes via our Path must get the 430
             return FLOW_FAILED if b";phone=" in self.relay.tokens else 480
         return 500 if status == 503 else status
 
     def refuse(self, status: int, now: float) -> None:
-        """Answer upstream ourselves."""
+        """Send a locally generated failure response upstream."""
         self.final_status = status
         if status == 408 and not self.invite:
-            # RFC 4320 §4.2: too late to be of use, and it would set off a storm of them
+            # RFC 4320 §4.2: it would arrive too late and cause a storm of 408s
             self.worker.layer.abandon(self.server)
             return
         relay = self.relay
@@ -579,7 +585,7 @@ class Fork(BranchUser):
     # -- cancelling -------------------------------------------------------------------------
 
     def cancel(self, reason: bytes, now: float) -> None:
-        """The caller has hung up (§16.10), for the reason in these lines."""
+        """Cancel all branches on the caller's CANCEL (§16.10); `reason` has its Reason lines."""
         if self.final_status or self.cancelled:
             return
         self.cancelled = True
@@ -588,7 +594,7 @@ class Fork(BranchUser):
         self.cancel_open(now)
 
     def end(self, status: int, now: float) -> None:
-        """The request has been answered with `status` by somebody else: nobody need ring on."""
+        """Cancel all branches because the request got the final `status` outside this fork."""
         self.user = self.rewriter = None
         if not self.final_status:
             self.final_status = status
@@ -601,11 +607,12 @@ class Fork(BranchUser):
             self.cancel_open(now)
 
     def leave(self, now: float) -> bool:
-        """Whether another node has the answers; then it has the call, and all ends here in silence.
+        """End the fork silently and return True if another anycast node has the responses.
 
-        Where nodes share an address, two may have sent one INVITE on, by the same branch. A phone
-        answers the first, and may ring again for what the second repeats. Each may hear one of
-        several: who has heard refusals alone, but none for all phones, leaves those that ring.
+        Two nodes that share an address may forward the same INVITE with the same branch. A phone
+        responds to the first, and may ring again for the second's retransmission. Each node may get
+        the responses of different phones; a node that got only non-6xx failures leaves the ringing
+        phones to the other.
         """
         calls = self.calls
         if calls is None or self.final_status or self.cancelled:
@@ -621,7 +628,7 @@ class Fork(BranchUser):
         return True
 
     def unheard(self) -> list[Branch]:
-        """Which phones another node with our address may have heard instead."""
+        """Return the sent branches without a response, which another anycast node may have got."""
         tracker = self.worker.dialogs
         if self.calls is None or tracker is None or not tracker.store.rules.anycast:
             return []
@@ -632,7 +639,7 @@ class Fork(BranchUser):
         ]
 
     def give_away(self, status: int, now: float) -> None:
-        """End all in silence: another node has the call, and its record is up to date."""
+        """End the fork silently because another node owns the call and its dialog record."""
         user = self.user
         self.calls = None
         for branch in self.branches:
@@ -645,7 +652,7 @@ class Fork(BranchUser):
             user.left()
 
     def time_out(self, now: float) -> None:
-        """The user has waited long enough for an answer."""
+        """Give up all open branches because the policy's timeout has expired."""
         if self.final_status or self.leave(now):
             return
         self.waiting = None
@@ -656,17 +663,20 @@ class Fork(BranchUser):
             self.exhausted(now)
 
     def fall_silent(self, branch: Branch, now: float) -> None:
-        """Somebody has not given any sign of life: the next address, while it may still answer."""
+        """Handle a branch's response timeout: try the next address or flow, but accept a late
+        2xx.
+        """
         if self.final_status or self.leave(now):
             return
-        is_wanted = not branch.given_up  # no CANCEL and no 6xx has come meanwhile
+        is_wanted = not branch.given_up  # no CANCEL or 6xx has arrived meanwhile
         follows = branch.state == CALLING and branch.attempt + 1 < len(branch.addresses)
         self.write_off(branch, now)
         if is_wanted and follows:
             client = branch.client
             if client is not None and not self.invite:
                 branch.state = FINAL
-                self.worker.layer.abandon(client)  # or both would get it, once this one is up again
+                # otherwise both addresses would get the request once this one is up again
+                self.worker.layer.abandon(client)
             self.open += 1
             successor = self.add_branch(branch.target, branch.breadth)
             successor.addresses = branch.addresses
@@ -678,7 +688,7 @@ class Fork(BranchUser):
             self.exhausted(now)
 
     def write_off(self, branch: Branch, now: float) -> None:
-        """Wait no longer for a branch; what rings is cancelled, and a 2xx still gets through."""
+        """Stop waiting for a branch and cancel it if it is an INVITE; a 2xx is still forwarded."""
         branch.written_off = branch.given_up = True
         branch.status = 408
         self.open -= 1
@@ -686,16 +696,17 @@ class Fork(BranchUser):
             self.cancel_branch(branch, now)
 
     def give_up_on(self, branch: Branch, now: float) -> None:
-        """A branch that a CANCEL did not end (§9.1); a late 2xx is forwarded by its signature."""
+        """Abandon a branch that CANCEL did not end (§9.1); a late 2xx is forwarded statelessly."""
         client = branch.client
         self.close(branch, 487 if self.cancelled else 408, None, now)
         if client is not None:
             self.worker.layer.abandon(client)
 
     def cancel_open(self, now: float) -> None:
-        """CANCEL every branch that has no final answer (§16.7 step 10).
+        """Cancel every branch without a final response (§16.7 step 10).
 
-        Only an INVITE can be; of other requests no further address or flow is tried (step 5).
+        Only an INVITE can be cancelled. For other methods, no further address or flow is tried
+        (step 5).
         """
         if self.invite:
             unheard = False
@@ -703,7 +714,8 @@ class Fork(BranchUser):
                 if branch.state != FINAL:
                     self.cancel_branch(branch, now)
                     unheard = unheard or branch.cancel_wanted
-            if unheard and self.worker.tell_nodes is not None:  # others may have heard it
+            # another node may have received the 1xx
+            if unheard and self.worker.tell_nodes is not None:
                 told = cancel_for(self.relay.message, MAX_FORWARDS, self.reason)
                 self.worker.tell_nodes(told)
         else:
@@ -711,7 +723,7 @@ class Fork(BranchUser):
                 branch.given_up = True
 
     def on_timer_c(self, branch: Branch, now: float) -> None:
-        """Timer C (§16.8): cancel a branch that rings for ever."""
+        """Handle timer C (§16.8): cancel a ringing branch, or fail it with 408."""
         if self.leave(now):
             return
         if branch.state == PROCEEDING:
@@ -720,7 +732,7 @@ class Fork(BranchUser):
             self.close(branch, 408, None, now)
 
     def cancel_branch(self, branch: Branch, now: float) -> None:
-        """CANCEL one branch, at once or when its first provisional response comes (§9.1)."""
+        """Cancel one branch, now or after its first provisional response (§9.1)."""
         branch.given_up = True
         if branch.state == LOCATING:
             self.close(branch, 487, None, now)
@@ -732,17 +744,17 @@ class Fork(BranchUser):
         try:
             asked = parse(client.datagram)
             address = address_now(self.worker, asked, client.address)
-            if address is None:  # and with its connection the phone
+            if address is None:  # the phone's connection is gone
                 self.give_up_on(branch, now)
             elif branch.state == PROCEEDING:
                 self.send_cancel(client, asked, address, branch, now)
-        except BadMessage:  # what was sent exceeds our own bounds
+        except BadMessage:  # the request that was sent exceeds our own parser limits
             self.give_up_on(branch, now)
 
     def send_cancel(
         self, client: Transaction, asked: Message, address: Address, owner: Timed, now: float
     ) -> None:
-        """CANCEL a request that was sent (§9.1), once; the owner is told when patience is over."""
+        """Send a CANCEL once (§9.1), and start a 64*T1 timer that fires on `owner`."""
         layer = self.worker.layer
         key = client.key
         if layer.client_of(key, "CANCEL") is None:

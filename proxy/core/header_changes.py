@@ -1,7 +1,8 @@
-"""Header lines that a policy adds, removes or replaces in a message that goes on.
+"""Header lines that a policy adds, removes or replaces in a forwarded message.
 
-What is not named here stays byte for byte (R6). What transactions, dialogs and loop checks hang on
-cannot be changed: RFC 3261 §16.6 leaves a proxy no right to it, or the core does it by itself.
+All other lines are kept byte for byte (R6). Headers that transactions, dialogs and loop detection
+depend on are protected: either RFC 3261 §16.6 forbids a proxy to change them, or the core manages
+them.
 """
 
 from __future__ import annotations
@@ -55,9 +56,9 @@ _FORBIDDEN = re.compile(rb"[\x00-\x08\x0a-\x1f\x7f]")  # a tab is white space
 
 
 class HeaderChanges:
-    """The changes of one message: whole lines to insert, and edits of lines that are there.
+    """Pending header changes for one message: lines to insert and edits of existing lines.
 
-    `edits` are pairs (header index, new value or None to take the line away).
+    `edits` holds (header index, new value) pairs; a value of None removes the line.
     """
 
     def __init__(self, message: Message) -> None:
@@ -66,11 +67,11 @@ class HeaderChanges:
         self.edits: tuple[tuple[int, bytes | None], ...] = ()
 
     def insert(self) -> bytes:
-        """The lines to insert."""
+        """Return the added header lines as one byte string."""
         return b"".join(self.lines)
 
     def add(self, name: bytes, value: bytes) -> None:
-        """One line more, before those that are there."""
+        """Add a header line above the existing lines of that header."""
         check_name(name)
         check_value(value)
         line = name + b": " + value + b"\r\n"
@@ -79,7 +80,7 @@ class HeaderChanges:
         self.lines.append(line)
 
     def remove(self, name: bytes) -> int:
-        """Take away every line of a header, added ones included; how many there were."""
+        """Remove all lines of a header, including added ones; return how many were removed."""
         check_name(name)
         wanted = named_alike(name)
         kept = [line for line in self.lines if named_alike(line.partition(b":")[0]) != wanted]
@@ -93,7 +94,7 @@ class HeaderChanges:
         return removed
 
     def replace(self, name: bytes, value: bytes) -> None:
-        """Leave one line of a header, with this value; add it when there is none."""
+        """Replace all lines of a header with a single one, adding it if there is none."""
         check_name(name)
         check_value(value)
         found = self.message.lines_named(name)
@@ -104,12 +105,12 @@ class HeaderChanges:
             self.add(name, value)
 
     def edit(self, index: int, value: bytes | None) -> None:
-        """Another value for the header line `index`, or None to take it away."""
+        """Set a new value for the header line at `index`; None removes the line."""
         others = [edit for edit in self.edits if edit[0] != index]
         self.edits = (*others, (index, value))
 
     def without(self, names: tuple[bytes, ...]) -> HeaderChanges:
-        """The same changes, and no line of these headers."""
+        """Return a copy of these changes that also removes the headers in `names`."""
         made = HeaderChanges(self.message)
         made.lines = list(self.lines)
         made.edits = self.edits
@@ -118,7 +119,7 @@ class HeaderChanges:
         return made
 
     def final(self, name: bytes) -> list[bytes]:
-        """The values of each line of a header as it goes on."""
+        """Return the values of a header's lines after all changes are applied."""
         wanted = named_alike(name)
         edits = dict(self.edits)
         found = [edits.get(i, self.message.value(i)) for i in self.message.lines_named(name)]
@@ -129,7 +130,7 @@ class HeaderChanges:
         return [value for value in found if value is not None]
 
     def given(self, header: int) -> bytes:
-        """The value that the first line of a header has been given; nothing if it is as it came."""
+        """Return the new value of a header's first line, or empty bytes if it is unchanged."""
         first = self.message.first_of(header)
         for index, value in self.edits:
             if index == first and value is not None:
@@ -144,9 +145,10 @@ class HeaderChanges:
 def change_body(
     message: Message, changes: HeaderChanges, body: bytes, content_type: bytes
 ) -> Message:
-    """The message with another body, and changes that fit it; ValueError for what cannot be.
+    """Return the message with a new body, and update Content-Type in `changes`.
 
-    Without a `content_type` it has the one that the policy has given the header, else the last one.
+    Without `content_type`, the type set by the policy is used, else the original one. Raises
+    ValueError if the type is missing or the message would be too large.
     """
     check_value(content_type)
     index = message.first_of(CONTENT_TYPE)
@@ -163,9 +165,9 @@ def change_body(
 
 
 def contact_given(changes: HeaderChanges | None, identity: Identity) -> bytes:
-    """The URI that a policy has put into Contact; nothing where it has not.
+    """Return the URI that the policy put into Contact, or empty bytes if there is none.
 
-    Nor where it leads to ourselves: then it is for the policy to know who is meant.
+    A URI that points to this server is ignored too, because only the policy can route it.
     """
     value = b"" if changes is None else changes.given(CONTACT)
     uri = contact_uri(value) if value else b""
@@ -177,12 +179,12 @@ def contact_given(changes: HeaderChanges | None, identity: Identity) -> bytes:
 
 
 def named_alike(name: bytes) -> object:
-    """Equal for the full and the compact form of one header, in any case."""
+    """Return a key that is equal for a header's full and compact names, ignoring case."""
     return header_id(name) or name.lower()
 
 
 def check_name(name: bytes) -> None:
-    """ValueError for what is no header name, and for a header that only the core may change."""
+    """Raise ValueError if a header name is invalid or the header is protected."""
     if not _NAME.fullmatch(name):
         raise ValueError(f"{name!r} is no header name")
     if header_id(name) in PROTECTED:
@@ -190,6 +192,6 @@ def check_name(name: bytes) -> None:
 
 
 def check_value(value: bytes) -> None:
-    """ValueError for what would end the line, or is hidden in it."""
+    """Raise ValueError if a header value contains line breaks or control characters."""
     if _FORBIDDEN.search(value):
         raise ValueError(f"a header value holds no line ends and no control characters: {value!r}")

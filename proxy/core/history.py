@@ -1,7 +1,6 @@
-"""What a worker has remembered in the history of what it refuses.
+"""History events for rejected registrations and for rejected or failed untracked calls.
 
-Registrations that change are told by the registrar (registrar/witness.py), and the timekeeper sees
-tracked calls end.
+Binding changes are recorded by the registrar, and the end of tracked calls by the timekeeper.
 """
 
 from __future__ import annotations
@@ -19,7 +18,7 @@ if TYPE_CHECKING:
 
 
 def refused(request: ServerRequest, told: Told, status: int) -> None:
-    """A call that nobody tracks, or a registration, gets a no."""
+    """Add a rejected REGISTER or untracked INVITE to the history."""
     log = request.worker.log
     if not log.remembers or request.method not in ("INVITE", "REGISTER"):
         return
@@ -45,7 +44,7 @@ def refused(request: ServerRequest, told: Told, status: int) -> None:
 
 
 def failed(request: ServerRequest) -> None:
-    """A call that nobody tracks has failed, and its best failure goes to the caller."""
+    """Add an untracked call to the history when its best failure is forwarded upstream."""
     context = request.context
     if context is None or not context.branches:
         return

@@ -1,4 +1,4 @@
-"""What we are called: our listeners and our domains, and what follows from that for a URI."""
+"""The server's own listeners and domains, used to recognise local URIs and pick a socket."""
 
 from __future__ import annotations
 
@@ -9,19 +9,19 @@ from proxy.registrar.domains import Domains
 from proxy.sip.address import Address
 from proxy.sip.uri import Uri, parse_uri
 
-KNOWN = 64  # URIs of ours that are remembered
-KNOWN_BYTES = 128  # of each
+KNOWN = 64  # maximum number of cached local URIs
+KNOWN_BYTES = 128  # maximum length of a cached URI
 
 
 class Identity:
-    """The addresses we listen on and the domains we serve.
+    """The server's listening addresses and served domains.
 
-    `listeners` in the order of their indices; `domains` in lower case. `streams`, the addresses of
-    other transports, have the indices from STREAM_LISTENERS on. `advertised` is what others know
-    all these by, where that differs, and `hosts` are the machine's own names. `ways(address)` has a
-    bit for each index that leads there, and none where nobody can tell. `names` are those by which
-    gateways know us, by host and port. `node` is our number if other nodes
-    have the same addresses.
+    `listeners` are the UDP addresses in index order; `streams`, those of other transports, have the
+    indexes from STREAM_LISTENERS on. `domains` are in lower case. `advertised` has the public
+    addresses of all listeners if they differ, and `hosts` the machine's own names. `ways(address)`
+    returns a bitmask of the listeners that have a route to an address, or 0 if unknown. `names`
+    maps host and port to the names by which gateways know this server. `node` is the node ID if
+    other nodes share the addresses (anycast).
     """
 
     def __init__(
@@ -53,7 +53,7 @@ class Identity:
         self.domains = Domains(domains, hosts=hosts)
         self.ways = ways
         self.hosts = {(one.host, one.port) for _, one in known}
-        self.host = domains[0] if domains else self.listeners[0].host  # of users without a domain
+        self.host = domains[0] if domains else self.listeners[0].host  # for users without a domain
         self.sides = {(one.host, one.port, TRANSPORTS[one.transport]): i for i, one in known}
         self.names: dict[tuple[bytes, int], bytes] = {}
         self.ports = {one.port for _, one in known}
@@ -75,15 +75,15 @@ class Identity:
         self.v6 = next((i for i, one in enumerate(listeners) if one.is_v6), -1)
 
     def add_names(self, names: Iterable[bytes]) -> None:
-        """Gateways know us by these; they stay ours, for calls bear them."""
+        """Add host names by which gateways know this server; they stay, because calls use them."""
         for name in names:
             self.add_name(name, parse_uri(b"sip:" + name))
         self.domains.add_hosts([host for host, _ in self.names])
 
     def add_name(self, name: bytes, uri: Uri) -> None:
-        """Take a Route entry with this name for one of ours, whatever transport it says.
+        """Treat Route entries with this host name as local, for every transport.
 
-        Which of several addresses for UDP it stands for is for the way there to say.
+        For UDP the name is tied to no listener; the route to the destination selects one.
         """
         self.names[uri.host, uri.port] = name
         self.ports.add(uri.port)
@@ -94,64 +94,64 @@ class Identity:
             self.sides[(*place, TRANSPORTS[one.transport])] = index
 
     def is_listener(self, host: bytes, port: int) -> bool:
-        """Whether host and port (0: the default) are one of our listeners."""
+        """Return True if host and port (0: the default port) belong to a local listener."""
         return (host, port or SIP_PORT) in self.hosts
 
     def serves(self, host: bytes) -> bool:
-        """Whether a host, from a URI, is one of our domains."""
+        """Return True if a URI's host is one of the served domains."""
         return self.domains.serves(host)
 
     def is_ours(self, uri: Uri) -> bool:
-        """Whether a request for this URI is for us: one of our domains or listeners."""
+        """Return True if a URI names one of this server's domains or listeners."""
         if self.domains.serves(uri.host):
             return uri.port == 0 or uri.port == SIP_PORT or uri.port in self.ports
         return self.is_listener(uri.host, uri.port)
 
     def known(self, text: bytes) -> Uri | None:
-        """This URI, if `remember` has got it since the domains last changed."""
+        """Return a cached local URI, or None; the cache is cleared when the domains change."""
         if self.domains.served is not self._known_by:
             self._known_by = self.domains.served
             self._known.clear()
         return self._known.get(text)
 
     def remember(self, uri: Uri) -> None:
-        """One of ours that names no user; bounded by forgetting everything now and then."""
+        """Cache a local URI that has no user part; a full cache is cleared first."""
         if len(uri.raw) <= KNOWN_BYTES:
             if len(self._known) >= KNOWN:
                 self._known.clear()
             self._known[uri.raw] = uri
 
     def names_us(self, uri: Uri) -> bool:
-        """Whether somebody who gives this address claims to be one of our users."""
+        """Return True if a URI's host is local, so that its sender claims to be a local user."""
         return self.domains.serves(uri.host) or self.is_ours(uri)
 
     def side_of(self, uri: Uri, other: int) -> int:
-        """The listener that a Route entry of ours names; `other` if it is none."""
+        """Return the index of the listener that one of our Route entries names, else `other`."""
         key = (uri.host, uri.port or SIP_PORT, uri.transport or TRANSPORTS[UDP])
         found: int = self.sides.get(key, other)
         return found
 
     def named(self, listener: int, name: bytes) -> bytes:
-        """What follows `sip:` in a URI of this listener; `name`, if any, stands for its address."""
+        """Return a listener's URI without `sip:`; `name`, if given, replaces its address."""
         shown: Address = self.shown[listener]
         return name + shown.reach[len(shown.hostport) :] if name else shown.reach
 
     def route_by(self, listener: int, name: bytes) -> bytes:
-        """As `routes` has it for this listener, by our name if the other side knows us by one."""
+        """Return the start of a listener's Record-Route entry, using the host `name` if given."""
         route: bytes = self.routes[listener]
         return b"<sip:" + self.named(listener, name) + b";lr" if name else route
 
     def via_by(self, listener: int, name: bytes) -> bytes:
-        """As `vias` has it, by our name where the answer comes back by a connection."""
+        """Return the start of a listener's Via line; `name` is used only for stream transports."""
         via: bytes = self.vias[listener]
         if not name or listener < STREAM_LISTENERS:
             return via
         return via[: via.rindex(b" ") + 1] + name + b";branch="
 
     def way_of(self, listener: int) -> bytes:
-        """The transport of a side that is called by this listener; b"" for UDP, and for none.
+        """Return the transport for new requests from a listener; empty for UDP and WebSocket.
 
-        Browsers cannot be called: they are reached by their own connections.
+        WebSocket clients can be reached only over their own connections.
         """
         if listener < STREAM_LISTENERS:
             return b""
@@ -159,13 +159,13 @@ class Identity:
         return b"" if WAYS[one.transport].is_web else TRANSPORTS[one.transport]
 
     def listener_by(self, address: Address, chosen: int, came_by: int) -> int:
-        """The listener to send from: `chosen`, where one is, else the one that leads there."""
+        """Return the listener to send from: `chosen` if set, else one with a route to `address`."""
         if chosen >= 0:
             return self.listener_towards(address, chosen)
         return self.listener_for(address, came_by)
 
     def listener_for(self, address: Address, preferred: int) -> int:
-        """The listener that leads to an address, `preferred` if it does; -1 if none does."""
+        """Return a listener with a route to `address`, `preferred` if possible; -1 if none."""
         found = self.listener_towards(address, preferred)
         if self.ways is None or found < 0:
             return found
@@ -184,7 +184,9 @@ class Identity:
         return found if able < 0 else able
 
     def listener_towards(self, address: Address, preferred: int) -> int:
-        """The listener to send from: `preferred` if it can reach the address; -1 if none can."""
+        """Return a listener with the address's transport and IP version, `preferred` first, or
+        -1.
+        """
         listener: Address = self.listeners[preferred]
         if listener.is_v6 == address.is_v6 and listener.transport == address.transport:
             return preferred

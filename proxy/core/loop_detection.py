@@ -1,4 +1,4 @@
-"""What the Vias of a request say of its way: whether it has been here before (RFC 5393)."""
+"""Loop and spiral detection from a request's Via headers (RFC 5393)."""
 
 from __future__ import annotations
 
@@ -15,15 +15,15 @@ SPIRALS = bounds.SPIRALS
 
 
 def has_looped(relay: Relay, source: Address) -> bool:
-    """Whether a request has come from there before with nothing changed (RFC 3261 §16.3 step 4).
+    """Return True if a request has come from `source` before, unchanged (RFC 3261 §16.3 step 4).
 
-    What an application server sends back to us unchanged comes from it for the first time. A loop
-    too is what has changed, but has passed more often than any call needs: phones may be registered
-    at each other, and whoever has registered many can make a request wander for long.
+    A request that an application server returns unchanged is no loop the first time. A changed
+    request also counts as a loop after too many spirals, because bindings that point at each other
+    can keep it circulating.
     """
     message = relay.message
     if message.via_count == 1:
-        return False  # whatever passed here has our Via and its own
+        return False  # a request that passed here has at least two Vias
     if message.via_count > SPIRALS and visits(relay) > SPIRALS:
         return True
     loop = hex_digits(relay.sign(), 8)
@@ -40,13 +40,13 @@ def has_looped(relay: Relay, source: Address) -> bool:
 
 
 def is_same_sender(before: Via, now: Via, source: Address) -> bool:
-    """Whether a Via of an earlier visit is from whoever sends now."""
+    """Return True if a Via from an earlier pass belongs to the current sender."""
     origin = before.received or before.host
     return before.host == now.host and before.port == now.port and origin == source.host
 
 
 def visits(relay: Relay) -> int:
-    """How often a request has come by here before."""
+    """Return how many times a request has passed this server before."""
     count = 0
     if relay.message.via_count > 1:
         for value in relay.message.values(VIA):
@@ -57,9 +57,9 @@ def visits(relay: Relay) -> int:
 
 
 def first_branch(relay: Relay) -> bytes:
-    """The branch with which a request first came by here; b"" if that was never.
+    """Return the branch with which a request first reached this server; b"" if it is new.
 
-    A Via of ours can be made up, its branch cannot.
+    Our Via can be forged, so its signed branch is verified.
     """
     worker = relay.worker
     values = relay.message.values(VIA)

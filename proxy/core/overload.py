@@ -1,7 +1,7 @@
-"""Which new requests an overloaded worker turns away, and what it says to them (RFC 3261 §21.5.4).
+"""Load shedding: which new requests an overloaded worker rejects (RFC 3261 §21.5.4).
 
-Asked after the transactions were: what is sent again of something under way is not new. The 503
-is stateless and names a time to come back at, another one for each.
+It runs after transaction matching, so retransmissions of accepted requests are not affected. The
+503 is stateless and has a Retry-After that varies per request.
 """
 
 from __future__ import annotations
@@ -30,9 +30,9 @@ ESTABLISHED = overload.ESTABLISHED
 REGISTER = overload.REGISTER
 REFRESH = overload.REFRESH
 OTHER = overload.OTHER
-LOWER = 0xFFFF  # half of a draw; the other half decided
+LOWER = 0xFFFF  # low half of the hash; the high half decided on admission
 
-# BYE and its kin without a To tag are nobody's new work: the policy refuses them.
+# BYE and similar methods without a To tag are not new work: the policy rejects them.
 KINDS = {
     "ACK": overload.ESTABLISHED,
     "BYE": overload.ESTABLISHED,
@@ -53,7 +53,7 @@ COUNTED = {
 
 
 def turns_away(worker: WorkerContext, message: Message, source: Address, listener: int) -> bool:
-    """Whether a new request ends here; then it has been counted, and answered if there is time."""
+    """Return True if a new request is shed; it is counted and, if time allows, gets a 503."""
     shedder = worker.shedder
     kind = kind_of(worker, message, source)
     drawn = draw(message.data, shedder.salt)
@@ -68,13 +68,13 @@ def turns_away(worker: WorkerContext, message: Message, source: Address, listene
 
 
 def come_back(shedder: Shedder, drawn: int) -> bytes:
-    """When a client may try again: up to twice as late as it need be, that not all come at once."""
+    """Return a Retry-After line of up to twice the minimum, to spread out the retries."""
     earliest = shedder.retry_after
     return b"Retry-After: %d\r\n" % (earliest + (drawn & LOWER) % (earliest + 1))
 
 
 def kind_of(worker: WorkerContext, message: Message, source: Address) -> int:
-    """What a request is to the shedder; for a REGISTER the table is asked."""
+    """Return a request's load shedding class; a REGISTER needs a location table lookup."""
     kind: int = KINDS.get(message.method, OTHER)
     if kind == REGISTER:
         return REFRESH if is_known(worker, message, source) else REGISTER
@@ -82,7 +82,7 @@ def kind_of(worker: WorkerContext, message: Message, source: Address) -> int:
 
 
 def is_known(worker: WorkerContext, message: Message, source: Address) -> bool:
-    """Whether a REGISTER comes for a phone that is registered, or answers a challenge of ours."""
+    """Return True if a REGISTER is for a registered AoR or responds to our challenge."""
     try:
         aor = worker.registrar.rules.domains.aor(parse_uri(message.to_addr.uri))
         if worker.registrar.table.expires_at(aor):

@@ -1,7 +1,7 @@
-"""What a policy waits for: asked of somebody else, finished once, at the latest by its deadline.
+"""Futures for policies: a `Pending` completes once, at the latest at its deadline.
 
-A worker never waits; a policy does, by `await`. Whoever was asked calls `finish`, which resumes
-the policy at that moment. What nobody finishes in time finishes as LATE.
+A worker never blocks; only the policy coroutine is suspended by `await`. Calling `finish` resumes
+it immediately. A `Pending` that misses its deadline completes with LATE.
 """
 
 from __future__ import annotations
@@ -16,31 +16,31 @@ from proxy.transaction.timers import Timed, Timers
 
 
 class Late:
-    """The result of a question that was not answered in time, or could not even be asked."""
+    """The result of an operation that timed out or could not be started; always false."""
 
     def __bool__(self) -> bool:
         return False
 
 
 LATE = Late()
-QUICK_SECONDS = 10.0  # below, deadlines are kept to a tenth of a second
+QUICK_SECONDS = 10.0  # shorter deadlines are rounded to tenths of a second
 
 
 class Waiter(Protocol):
-    """Who awaits a Pending."""
+    """The interface of an object that awaits a `Pending`."""
 
     def resume(self, pending: Pending) -> None:
-        """What was awaited is there."""
+        """Continue now that `pending` has completed."""
 
 
 class Pending(Timed):
-    """One thing awaited; `under_way` says that somebody has promised to finish it."""
+    """A future that a policy can await; `under_way` is True while its completion is expected."""
 
     def __init__(self) -> None:
         self.promise()
 
     def promise(self) -> None:
-        """What there is at first: `__init__` of a subclass calls this, `super()` is slow."""
+        """Initialise the state; subclasses call this directly because `super()` is slow."""
         self.under_way = False
         self.done = False
         self.result: Any = None
@@ -53,11 +53,11 @@ class Pending(Timed):
         return self.outcome()
 
     def outcome(self) -> Any:
-        """What `await` gives."""
+        """Return the value of the `await` expression."""
         return self.result
 
     def finish(self, result: Any) -> None:
-        """Give the result, once; later ones are ignored."""
+        """Set the result and resume the waiter; later calls are ignored."""
         if self.done:
             return
         self.done = True
@@ -73,7 +73,7 @@ class Pending(Timed):
             waiter.resume(self)
 
     def fire(self, timer: int, now: float) -> None:
-        """The deadline has come."""
+        """Complete with LATE because the deadline has passed."""
         if not self.done:
             queue = self.queue
             if queue is not None:
@@ -82,7 +82,7 @@ class Pending(Timed):
 
 
 class Pendings:
-    """The questions of one worker that are not answered yet: bounded in number and in time."""
+    """One worker's pending operations, limited in number and duration."""
 
     def __init__(self, timers: Timers, counters: Counters) -> None:
         self.timers = timers
@@ -90,9 +90,9 @@ class Pendings:
         self.open = 0
 
     def begin(self, pending: Pending, seconds: float, now: float) -> bool:
-        """Take on a question for at most `seconds`; False, and it is LATE, when there are too many.
+        """Start a deadline for `pending`; if too many are pending, finish it and return False.
 
-        Timers keep a queue for each duration, so there are not many to choose from.
+        The duration is rounded, because the timers keep one queue per distinct duration.
         """
         if self.open >= PENDINGS:
             self.counters.add(PENDINGS_REFUSED, 1)
@@ -105,16 +105,16 @@ class Pendings:
         return True
 
     def left(self) -> None:
-        """One has been finished."""
+        """Count one pending operation as finished."""
         self.open -= 1
 
     def too_late(self) -> None:
-        """One was not finished in time."""
+        """Count one pending operation as timed out."""
         self.counters.add(PENDINGS_LATE, 1)
 
 
 def rounded(seconds: float) -> float:
-    """A duration as timers like it: tenths up to QUICK_SECONDS, then whole seconds."""
+    """Round a timeout to tenths of a second below QUICK_SECONDS, else to whole seconds."""
     if seconds >= PENDING_SECONDS:
         return float(PENDING_SECONDS)
     if seconds < QUICK_SECONDS:

@@ -1,4 +1,4 @@
-"""Exceptions of policies, told apart by where they come from: each is explained once."""
+"""Policy exceptions, grouped by their origin so that each traceback is logged once."""
 
 from __future__ import annotations
 
@@ -7,22 +7,22 @@ from types import TracebackType
 
 from proxy.limits.bounds import POLICY_FAULTS
 
-FRAMES = 8  # the last ones, which tell one cause from another
+FRAMES = 8  # innermost frames that identify an error
 TRACE_CHARACTERS = 2_500
 
 
 class PolicyFaults:
-    """How often each mistake has been made in this worker."""
+    """Counts of each distinct policy error in this worker."""
 
     def __init__(self) -> None:
         self.times: dict[tuple[object, ...], int] = {}
 
     def note(self, error: BaseException) -> tuple[int, str]:
-        """How often this one has happened, and its traceback the first time.
+        """Count an exception; return its count and, only the first time, its traceback.
 
-        More causes than anybody can read are counted as one.
+        Once the limit of distinct errors is reached, all new ones share a single count.
         """
-        clear_frames(error.__traceback__)  # who ran out of memory needs some to say so
+        clear_frames(error.__traceback__)  # frees memory for logging after a MemoryError
         key = cause(error)
         if key not in self.times and len(self.times) >= POLICY_FAULTS:
             key = ()
@@ -32,7 +32,7 @@ class PolicyFaults:
 
 
 def cause(error: BaseException) -> tuple[object, ...]:
-    """What two exceptions of the same mistake have in common: class and lines, not the text."""
+    """Return the key that groups exceptions: class and traceback lines, not the message."""
     lines: list[tuple[str, int]] = []
     trace: TracebackType | None = error.__traceback__
     while trace is not None:
@@ -42,8 +42,8 @@ def cause(error: BaseException) -> tuple[object, ...]:
 
 
 def place_of(error: BaseException) -> str:
-    """File and line of the policy where it was raised, whatever of ours the policy had called."""
-    place = "its end"  # where it has left something without an await
+    """Return the policy file and line from which an exception came, skipping server frames."""
+    place = "its end"  # a missing await is detected when the policy ends
     trace: TracebackType | None = error.__traceback__
     while trace is not None:
         frame = trace.tb_frame
@@ -54,7 +54,7 @@ def place_of(error: BaseException) -> str:
 
 
 def is_told(times: int) -> bool:
-    """Whether the log says it once more: the first time, the tenth, the hundredth ..."""
+    """Return True if occurrence number `times` is logged: the 1st, 10th, 100th and so on."""
     while times >= 10 and times % 10 == 0:
         times //= 10
     return times == 1

@@ -1,7 +1,7 @@
-"""How policies use what they get: they write names as text, and may forget an `await`.
+"""Support for policy code: accepts str in place of bytes, and detects a missing `await`.
 
-What nobody awaits is noted at the moment when the policy lets go of it, and is the policy's
-failure. `sipherd check` and every start look for it in the text; here is what they cannot see.
+An awaitable that the policy discards without awaiting counts as a policy error. `sipherd check` and
+startup find such errors statically; this module catches the rest at run time.
 """
 
 from __future__ import annotations
@@ -22,22 +22,22 @@ if TYPE_CHECKING:
     from proxy.core.pending import Pending
 
 MOST: Final = 16
-FORGOTTEN: Final[list[str]] = []  # by the policy that runs at this moment
+FORGOTTEN: Final[list[str]] = []  # discarded by the currently running policy
 
 
 class Unawaited(RuntimeError):
-    """A policy goes on without what it has asked for."""
+    """Raised when a policy continues without awaiting a result that it requested."""
 
 
 class Asked:
-    """What comes of a question, for whoever awaits it."""
+    """Wrapper for an awaitable of the policy API that reports if it is never awaited."""
 
     __slots__ = ("_code", "_is_awaited", "_name", "_promise")
 
     def __init__(self, name: str, promise: Pending | Coroutine[Any, Any, Any]) -> None:
         frame = sys._getframe(1)
         while frame.f_back and str(frame.f_globals.get("__name__")).startswith("proxy."):
-            frame = frame.f_back  # whose frames there are in plain Python alone
+            frame = frame.f_back  # server frames exist only in uncompiled builds
         self._code = frame.f_code
         self._is_awaited = False
         self._name = name
@@ -48,7 +48,7 @@ class Asked:
         return self._promise.__await__()
 
     def __bool__(self) -> bool:
-        self._is_awaited = True  # that is told now
+        self._is_awaited = True  # the exception below reports it
         raise Unawaited(f"nobody has awaited {self._name}()")
 
     def __getattr__(self, name: str) -> Any:
@@ -66,7 +66,7 @@ class Asked:
 
 @lru_cache(256)
 def keeps_for_later(code: CodeType) -> bool:
-    """Whether a function awaits a variable: it may ask early, and return without a need to know."""
+    """Return True if a function awaits a variable, so it may validly skip that await."""
     steps = pairwise(step for step in dis.get_instructions(code) if step.opname != "CACHE")
     return any(
         after.opname == "GET_AWAITABLE" and "CALL" not in step.opname for step, after in steps
@@ -74,17 +74,17 @@ def keeps_for_later(code: CodeType) -> bool:
 
 
 def note_coroutine(coroutine: Coroutine[Any, Any, Any]) -> None:
-    """Python's own word of a coroutine that nobody has awaited."""
+    """Record a coroutine that Python reports as never awaited."""
     if len(FORGOTTEN) < MOST:
         FORGOTTEN.append(getattr(coroutine, "__qualname__", "a coroutine"))
 
 
-# Its warnings would say the same, but only once, to nobody, and not to the call that it is about.
+# Python's own warning would appear only once, unseen, and would not fail the request.
 warnings._warn_unawaited_coroutine = note_coroutine  # type: ignore[attr-defined]
 
 
 def taking_text(method: Callable[..., Any]) -> Callable[..., Any]:
-    """A method that takes names and values as bytes, for those who write them as text."""
+    """Wrap a method that takes bytes arguments so that it also accepts str."""
 
     def called(self: Any, *texts: str | bytes) -> Any:
         return method(self, *map(as_bytes, texts))
@@ -95,9 +95,9 @@ def taking_text(method: Callable[..., Any]) -> Callable[..., Any]:
 def target_for(
     uri: str | bytes, next_hop: str | bytes = b"", socket: str | bytes = b""
 ) -> lookup.Target:
-    """A target that no registration stands behind, named by text or bytes."""
+    """Create a target for a URI without a registration; arguments may be str or bytes."""
     return _target_for(as_bytes(uri), as_bytes(next_hop), as_bytes(socket))
 
 
 _target_for = lookup.target_for
-lookup.target_for = target_for  # for scripts, which are loaded later; C calls the other
+lookup.target_for = target_for  # for policy scripts, loaded later; compiled code calls the original

@@ -1,12 +1,12 @@
-"""Who calls, and who may know it (RFC 3323, RFC 3325).
+"""Caller identity and privacy (RFC 3323, RFC 3325).
 
-Identity headers say it to those who are trusted. A caller who withholds its number has a From that
-names nobody, and says to its own provider alone who it is. Remote-Party-ID, which is older, says in
-itself whether it is withheld (draft-ietf-sip-privacy-04).
+Identity headers name the caller to trusted peers. An anonymous caller has an anonymous From and
+identifies itself only to its own provider. The older Remote-Party-ID has its own privacy parameter
+(draft-ietf-sip-privacy-04).
 
-A new request's policy knows whether it goes to a phone. Later requests, and all answers, go where
-the call goes: to be named there one has to stand in the table `address`, or to be a gateway (RFC
-3325 §7).
+For an initial request, the policy knows whether the destination is a phone. For in-dialog requests
+and all responses, a withheld identity is passed only to gateways and to hosts in the `address`
+table (RFC 3325 §7).
 """
 
 from __future__ import annotations
@@ -32,18 +32,18 @@ if TYPE_CHECKING:
     from proxy.core.context import WorkerContext
 
 IDENTITY = (b"P-Asserted-Identity", b"P-Preferred-Identity", b"Remote-Party-ID")
-WISHES = (b"id", b"user", b"header", b"full")  # of Privacy; "full" is from before RFC 3323
-HIDES = re.compile(rb"""; *privacy *= *"?(?!off\b)[a-z]""", re.IGNORECASE)  # of Remote-Party-ID
+WISHES = (b"id", b"user", b"header", b"full")  # Privacy values; "full" predates RFC 3323
+HIDES = re.compile(rb"""; *privacy *= *"?(?!off\b)[a-z]""", re.IGNORECASE)  # in Remote-Party-ID
 NOBODY = (b"", b"anonymous", b"restricted", b"unavailable", b"unknown")
 
 
 def may_withhold(message: Message) -> bool:
-    """Whether a message has a header that can say so."""
+    """Return True if a message has a Privacy or Remote-Party-ID header."""
     return message.has(PRIVACY) or message.has(REMOTE_PARTY_ID)
 
 
 def withholds_identity(message: Message, changes: HeaderChanges | None) -> bool:
-    """Whether whom a request goes to is not to learn who has sent it."""
+    """Return True if a message, with `changes` applied, asks for identity privacy."""
     if not may_withhold(message) and (changes is None or not changes.lines):
         return False
     if changes is None:
@@ -55,19 +55,19 @@ def withholds_identity(message: Message, changes: HeaderChanges | None) -> bool:
 
 
 def without_identity(lines: bytes) -> bytes:
-    """Header lines that a policy adds for one target, and no identity among them."""
+    """Return a target's added header lines without any identity headers."""
     hidden = [named_alike(name) for name in IDENTITY]
     kept = lines.splitlines(keepends=True)
     return b"".join(one for one in kept if named_alike(one.partition(b":")[0]) not in hidden)
 
 
 def is_nobody(uri: Uri) -> bool:
-    """Whether an address in From stands for a number that is withheld."""
+    """Return True if a From URI denotes an anonymous caller."""
     return uri.host.endswith(b".invalid") or uri.user.lower() in NOBODY
 
 
 def caller_of(message: Message) -> Uri | None:
-    """The address that a caller claims to be; None if at most its credentials say it."""
+    """Return the caller's claimed URI from From or an identity header; None if anonymous."""
     uri = parse_uri(message.from_uri)
     if not is_nobody(uri):
         return uri
@@ -80,7 +80,7 @@ def caller_of(message: Message) -> Uri | None:
 
 
 def realm_shown(message: Message) -> bytes:
-    """The realm of the credentials that a request brings; b"" without any."""
+    """Return the realm of a request's Proxy-Authorization, or b"" if there is none."""
     for value in message.headers(PROXY_AUTHORIZATION):
         given = parse_credentials(value)
         if given is not None:
@@ -89,14 +89,14 @@ def realm_shown(message: Message) -> bytes:
 
 
 def is_trusted(worker: WorkerContext, address: Address) -> bool:
-    """Whether an address may know who calls."""
+    """Return True if an address is a gateway or in the `address` table (the trust domain)."""
     return any(feature.is_trusted(address) for feature in worker.features.is_trusted)
 
 
 def withheld_lines(
     worker: WorkerContext, answer: Message, caller: Address
 ) -> tuple[tuple[int, None], ...]:
-    """The edits that take identity headers out of an answer, if it goes to a stranger."""
+    """Return the edits that remove a withheld identity from a response to an untrusted peer."""
     if not withholds_identity(answer, None) or is_trusted(worker, caller):
         return ()
     return tuple((index, None) for name in IDENTITY for index in answer.lines_named(name))

@@ -1,7 +1,7 @@
-"""The proxy core (RFC 3261 §16): where every datagram of a worker comes in.
+"""The proxy core (RFC 3261 §16): the entry point for every datagram that a worker receives.
 
-Requests of known transactions and all responses go to the transaction layer; a new request goes
-to the policy. What belongs to a transaction that this worker never saw is sent on by stray.py.
+Requests of known transactions and all responses go to the transaction layer; new requests go to the
+policy. Messages that match no transaction are forwarded statelessly.
 """
 
 from __future__ import annotations
@@ -48,11 +48,11 @@ from proxy.transaction.states import Found
 if not cython.compiled:
 
     def is_awaited(worker: WorkerContext, data: bytes, listener: int) -> bool:
-        """Whether the short way of usual_response.pyx may be open: it is compiled, or none."""
+        """Return False: the response fast path exists only in compiled builds."""
         return False
 
     def passed_on(worker: WorkerContext, data: bytes, listener: int) -> bool:
-        """Whether it has been taken."""
+        """Return False: without the compiled fast path, no response is forwarded by it."""
         return False
 
 
@@ -64,24 +64,24 @@ STRAY_RESPONSE = int(Found.STRAY_RESPONSE)
 KIND_SIP = scanner.SIP
 KIND_STUN = scanner.STUN
 TRACE_CHARACTERS = 2_500
-UNREAD = object()  # in the place of a response that perhaps nobody needs as a Message
-STAGE = 32  # messages that are read together (ARCHITECTURE.md, decisions)
+UNREAD = object()  # placeholder for a response that the fast path may forward without parsing
+STAGE = 32  # messages parsed together before any is handled (see ARCHITECTURE.md)
 
 
 class ProxyCore:
-    """One worker's proxy: `receive` datagrams, send what gathers in `node.layer.outbox`."""
+    """One worker's proxy: it receives datagrams and queues output in `worker.layer.outbox`."""
 
     def __init__(self, worker: WorkerContext, policy: Handler) -> None:
         self.worker = worker
         self.policy = policy
-        self.renames = False  # whether it ever shows another caller than there is
+        self.renames = False  # whether the policy ever rewrites the caller's identity
 
     def receive_batch(self, batch: list[tuple[int, bytes, int, bytes]]) -> None:
-        """Datagrams as a socket or an inbox gives them: (listener, sockaddr, ns, data).
+        """Process a batch of (listener, sockaddr, receive time in ns, data) datagrams.
 
-        Some are read before the first of them is acted on, and then responses come first: the
-        code that reads, that for responses and that for requests do not fit side by side into a
-        processor's first cache. UDP promises no order between what two parties send.
+        Datagrams are parsed in groups, and each group's responses are handled before its requests,
+        because the code for parsing, responses and requests does not fit into the L1 cache
+        together. UDP guarantees no order between different senders.
         """
         layer = self.worker.layer
         start = 0
@@ -91,7 +91,7 @@ class ProxyCore:
                 UNREAD if is_awaited(self.worker, data, listener) else read(listener, data)
                 for listener, _, _, data in part
             ]
-            answers = 0  # one bit for each: whether it is a response
+            answers = 0  # bitmask of the datagrams that are responses
             for index in range(len(found)):
                 one = found[index]
                 if one is UNREAD:
@@ -109,7 +109,7 @@ class ProxyCore:
     def take_some(
         self, part: list[tuple[int, bytes, int, bytes]], found: list[object], which: int
     ) -> None:
-        """Act on what was read, where the bits of `which` say so."""
+        """Handle the parsed datagrams that are selected by the bitmask `which`."""
         shedder = self.worker.shedder
         for index in range(len(part)):
             if not which >> index & 1:
@@ -120,7 +120,7 @@ class ProxyCore:
             self.take(found[index], data, sockaddr, listener)
 
     def take(self, found: object, data: bytes, sockaddr: bytes, listener: int) -> None:
-        """Act on what `read` made of one datagram; a mistake of ours costs nobody else."""
+        """Handle one result of `read`; an exception affects only this datagram."""
         try:
             if listener == INTERNAL_LISTENER:
                 self.run_internal_message(data)
@@ -132,32 +132,32 @@ class ProxyCore:
             self.apologise(error, data, sockaddr, listener)
 
     def apologise(self, error: Exception, data: bytes, sockaddr: bytes, listener: int) -> None:
-        """A datagram has found a mistake of ours: whoever sent it gets a 500."""
+        """Log an exception raised while handling a datagram, and reply 500 statelessly."""
         self.survive(error, data[:80].partition(b"\r\n")[0])
         if listener != INTERNAL_LISTENER:
             apology = BadMessage("Internal Error", 500)
             self.answer_without_state(data, apology, address_from(sockaddr), listener)
 
     def survive(self, error: Exception, message: bytes = b"") -> None:
-        """A mistake of ours that a datagram or a timer has found: say so, and go on."""
+        """Count and log an internal error raised by a datagram or timer."""
         self.worker.counters.add(INTERNAL_ERRORS, 1)
         trace = "".join(format_tb(error.__traceback__))[-TRACE_CHARACTERS:]
         self.worker.log.error("internal error", error=repr(error), message=message, trace=trace)
 
     def run_internal_message(self, data: bytes) -> None:
-        """What another process of this node wants of this worker."""
+        """Dispatch a message from another process of this node to its handler."""
         self.worker.counters.add(INTERNAL_MESSAGES, 1)
         handler = self.worker.internal_messages.get(data[0]) if data else None
         if handler is not None:
             handler(data[1:])
 
     def receive(self, data: bytes, source: Address, listener: int) -> None:
-        """One datagram from the network."""
+        """Handle one datagram from the network, trying the response fast path first."""
         if not passed_on(self.worker, data, listener):
             self.act(read(listener, data), data, source, listener)
 
     def act(self, found: object, data: bytes, source: Address, listener: int) -> None:
-        """A message for the transactions, or what else a datagram may be."""
+        """Dispatch a result of `read` as a request, a response or a non-SIP datagram."""
         try:
             if not isinstance(found, Message):
                 self.answer_other(found, data, source, listener)
@@ -171,11 +171,12 @@ class ProxyCore:
             self.refuse(data, error, source, listener)
 
     def answer_other(self, found: object, data: bytes, source: Address, listener: int) -> None:
-        """What no message could be made of, or a keep-alive: STUN is answered.
+        """Handle a parse error or a keepalive; STUN binding requests get a response.
 
-        CRLF is not, for RFC 5626 §3.5.1 wants no pong over UDP.
+        A CRLF keepalive gets none, because RFC 5626 §3.5.1 defines no pong for UDP.
         """
-        if isinstance(found, BadMessage):  # raised again, it would hold itself by its traceback
+        # re-raising would create a reference cycle via the traceback
+        if isinstance(found, BadMessage):
             self.refuse(data, found, source, listener)
         elif isinstance(found, Exception):
             self.apologise(found, data, source.sockaddr, listener)
@@ -188,7 +189,7 @@ class ProxyCore:
             self.worker.counters.add(KEEPALIVES, 1)
 
     def refuse(self, data: bytes, error: BadMessage, source: Address, listener: int) -> None:
-        """A message nobody may act on: 4xx to a request where it can be answered at all."""
+        """Count a malformed message, and reply 4xx if it is a request that can be replied to."""
         counters = self.worker.counters
         counters.add(BAD_MSG_HDR, 1)
         if isinstance(error, BadUri):
@@ -204,7 +205,7 @@ class ProxyCore:
     def answer_without_state(
         self, data: bytes, error: BadMessage, source: Address, listener: int
     ) -> bool:
-        """Answer what may not even be a message; False where nobody can."""
+        """Send a stateless error response to raw data; return False if none can be built."""
         answer = refusal(data, error, source)
         if answer is None:
             return False
@@ -216,12 +217,12 @@ class ProxyCore:
         return True
 
     def receive_request(self, message: Message, source: Address, listener: int) -> None:
-        """A request: of a known transaction, a CANCEL or ACK, or a new one for the policy."""
+        """Handle a request: absorb a retransmission, process ACK or CANCEL, or run the policy."""
         worker = self.worker
         worker.counters.add(RCV_REQUESTS, 1)
         found = worker.layer.receive(message, worker.now)
         if found == ABSORBED:
-            if message.method != "ACK":  # that of a failure, which nobody need see twice
+            if message.method != "ACK":  # the ACK for a non-2xx is not a retransmission
                 worker.counters.add(RETRANSMISSIONS_ABSORBED, 1)
         elif found == STRAY_ACK:
             if not ack_passed_on(worker, message, source, listener):
@@ -234,7 +235,7 @@ class ProxyCore:
             request_from(worker, message, source, listener).run(self.policy)
 
     def receive_response(self, message: Message, source: Address, listener: int) -> None:
-        """A response: to its client transaction, else on its way if it bears our signature."""
+        """Pass a response to its client transaction, or forward it if our Via branch is valid."""
         worker = self.worker
         worker.counters.add(RCV_REPLIES, 1)
         found = worker.layer.receive(message, worker.now)
@@ -246,7 +247,7 @@ class ProxyCore:
             worker.tell_nodes(message.data)
 
     def cancel(self, request: ProxyRequest) -> None:
-        """§9.2 and §16.10: answer it and cancel the INVITE, or send it after one we forgot."""
+        """Reply to a CANCEL and cancel its INVITE, or forward it statelessly (§9.2, §16.10)."""
         worker = self.worker
         server = worker.layer.invite_of(request.message)
         if server is None:
@@ -260,7 +261,7 @@ class ProxyCore:
             and not is_of_call(came, invite.message)
             and not is_of_call(meant(worker, came), invite.message)
         ):
-            worker.counters.add(DROP_REQUESTS, 1)  # the branch has been guessed
+            worker.counters.add(DROP_REQUESTS, 1)  # forged CANCEL with a guessed branch
             return
         request.reply(200)
         if isinstance(invite, ProxyRequest):
@@ -268,15 +269,16 @@ class ProxyCore:
 
 
 def meant(worker: WorkerContext, cancel: Message) -> Message:
-    """A CANCEL as it would be if nothing was hidden."""
+    """Return a CANCEL with topology hiding undone."""
     found = topology_of(worker).restore_request(cancel)
     return cancel if found is None else found[0]
 
 
 def is_of_call(cancel: Message, invite: Message) -> bool:
-    """Whether a CANCEL has of its INVITE what only those on its way know (§9.1).
+    """Return True if a CANCEL has its INVITE's Call-ID, From tag and CSeq (§9.1).
 
-    Not the address: a mobile phone changes it while it calls, and carriers send by several.
+    The source address is not compared: mobile phones change it during a call, and carriers send
+    from several.
     """
     return (
         cancel.call_id == invite.call_id
@@ -286,7 +288,7 @@ def is_of_call(cancel: Message, invite: Message) -> bool:
 
 
 def read(listener: int, data: bytes) -> object:
-    """The message in a datagram, what is wrong with it, or None for what is none."""
+    """Parse a datagram. Return the message, the parse exception, or None if it is not SIP."""
     if listener == INTERNAL_LISTENER or classify(data) != KIND_SIP:
         return None
     try:

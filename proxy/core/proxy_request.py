@@ -34,17 +34,17 @@ class ProxyRequest(ServerRequest):
         return self._parsed_uri()
 
     def _parsed_uri(self) -> Uri:
-        """As `uri`, which compiled is an attribute that has to be looked up by its name."""
+        """Return the parsed Request-URI; faster in compiled code than the `uri` property."""
         if self._uri is None:
             self._uri = parse_uri(self.relaying.request_uri)
         return self._uri
 
     @property
     def is_for_us(self) -> bool:
-        """Whether the Request-URI names one of our domains or listeners, or emergency services."""
+        """True if the Request-URI names a local domain or listener, or an emergency service."""
         identity = self.worker.identity
         text = self.relaying.request_uri
-        plain = not holds(text, b"@")  # as in keep-alives, which all name the same few
+        plain = not holds(text, b"@")  # typical of keepalives, which reuse a few URIs
         if plain and self._uri is None:
             self._uri = identity.known(text)
             if self._uri is not None:
@@ -72,9 +72,10 @@ class ProxyRequest(ServerRequest):
 
     @property
     def is_from_us(self) -> bool:
-        """Whether the caller claims to be at one of our domains, whatever port it adds.
+        """True if the caller claims to be in a local domain, with any port.
 
-        By its From, or if that withholds its number by P-Preferred-Identity or its credentials.
+        The claim is taken from From or, for an anonymous caller, from P-Preferred-Identity or the
+        realm of its credentials. It is not authenticated.
         """
         if self.forwarder is not None:
             return True
@@ -97,11 +98,11 @@ class ProxyRequest(ServerRequest):
 
     @property
     def is_from_colleague(self) -> bool:
-        """Whether the caller claims to be a user of the domain that is called."""
+        """True if the caller claims to be a user of the called domain (the same tenant)."""
         return self._is_from_colleague()
 
     def _is_from_colleague(self) -> bool:
-        """As `is_from_colleague`; nearly always From and Request-URI spell the domain alike."""
+        """Compute `is_from_colleague`, quickly if From and Request-URI have the same host."""
         domains, host = self.worker.registrar.rules.domains, self._parsed_uri().host
         home = domains.home_of(host)
         if self.forwarder is not None:
@@ -110,7 +111,7 @@ class ProxyRequest(ServerRequest):
             return False
         data, start, end = self.message.data, self.message.from_at[2], self.message.from_at[3]
         is_alike = cut(data, end - len(host) - 1, end) == b"@" + host
-        # In another scheme the same letters name no domain: nobody would ask for a password.
+        # With another scheme the host is not a local domain, and would not be authenticated.
         if (
             is_alike
             and cut(data, start, start + 4) == b"sip:"
@@ -122,18 +123,19 @@ class ProxyRequest(ServerRequest):
 
     @property
     def has_route(self) -> bool:
-        """Whether Route values are left after our own have been taken off."""
+        """True if Route entries remain after this server's own were removed."""
         return len(self.relaying.routes()) > 0
 
     @property
     def came_by_our_route(self) -> bool:
-        """Whether the Route was one of ours, with the cookie of this dialog."""
+        """True if the request has this server's Route with a valid cookie for its dialog."""
         return self.own_route
 
     def lookup(self, uri: Text | None = None) -> list[Target]:
-        """The registered contacts of the Request-URI, or `uri`, that take this method, by q.
+        """Return the registered contacts of the Request-URI, or of `uri`, ordered by q.
 
-        An emergency call, by whatever name, rings whoever has registered as an emergency number.
+        Only reachable contacts that support this method are returned. An emergency call without
+        contacts of its own gets those registered under any emergency number.
         """
         worker = self.worker
         uri = None if uri is None else as_bytes(uri)
@@ -148,20 +150,20 @@ class ProxyRequest(ServerRequest):
 
     @property
     def dialog(self) -> Dialog | None:
-        """The tracked dialog that this request belongs to, or sets up; None if there is none."""
+        """The tracked dialog that this request belongs to or creates; None if there is none."""
         return self._dialog()
 
     def _dialog(self) -> Dialog | None:
-        """As `dialog`, which compiled is an attribute that has to be looked up by its name."""
+        """Return the request's dialog; faster in compiled code than the `dialog` property."""
         calls = self.worker.features.dialogs
         return None if calls is None else calls.find_dialog(self.relaying)
 
     def record_route(self) -> None:
-        """Stay in the path of the dialog's later requests (§16.6 step 4)."""
+        """Add Record-Route, so that in-dialog requests pass this server (§16.6 step 4)."""
         self.relaying.record_route = True
 
     def add_header(self, name: Text, value: Text, target: Target | None = None) -> None:
-        """Add a header line to what will be relayed, or only to what `target` gets."""
+        """Add a header line to the forwarded request, or only to the branch for `target`."""
         if target is None:
             self.relaying.amended().add(as_bytes(name), as_bytes(value))
             return
@@ -170,7 +172,7 @@ class ProxyRequest(ServerRequest):
         target.headers += lines.insert()
 
     def reply(self, status: int, reason: Text = "", headers: Text = b"", body: Text = b"") -> None:
-        """Answer the request; `headers` are whole lines, CRLF included."""
+        """Send a response to the request; `headers` are complete lines, including CRLF."""
         if not 100 <= status <= 699:
             raise ValueError(f"a status is 100 to 699, not {status}")
         if isinstance(reason, bytes):
@@ -185,7 +187,7 @@ class ProxyRequest(ServerRequest):
         if status >= 200 and (self.unconfirmed or FORGOTTEN):
             raise self.forgotten()
         forwarded = self.forwarder is not None and self.been is not None
-        if status >= 300 and forwarded:  # which is not for the caller to hear
+        if status >= 300 and forwarded:  # a redirect's failure is not sent to the caller
             self.unplaced = status
             return
         self.answer(status, phrase, headers, body if isinstance(body, bytes) else as_bytes(body))
@@ -201,13 +203,14 @@ class ProxyRequest(ServerRequest):
         silence: float | None = None,
         ring_on: bool = False,
     ) -> Outcome:
-        """Send the request on (§16): to `targets`, else along its Route or to its Request-URI.
+        """Forward the request (§16) to `targets`, or else along its Route or to its Request-URI.
 
-        After `timeout` seconds without an answer what rings is cancelled, and the outcome is 408.
-        Whoever has sent nothing for `silence` seconds, not even a provisional response, is given
-        up for the next address of its name; without one the outcome is 408 as well.
-        With `ring_on` the others go on when somebody declines for all (6xx).
-        While another relay is under way this one joins it.
+        After `timeout` seconds without an answer, ringing branches are cancelled and the outcome is
+        408. An address that sends no response at all within `silence` seconds fails over to the
+        host's next address; if there is none, the outcome is also 408.
+
+        With `ring_on`, a 6xx does not cancel the other branches. If an earlier relay is still
+        running, the targets are added to it.
         """
         if self.unconfirmed or FORGOTTEN:
             raise self.forgotten()
@@ -217,7 +220,7 @@ class ProxyRequest(ServerRequest):
 
 
 def check_targets(worker: WorkerContext, targets: list[Target]) -> None:
-    """TypeError for what is no target, ValueError for one that no listener of ours can send."""
+    """Raise TypeError for anything but a `Target`, and ValueError for an unknown socket."""
     for target in targets:
         if not isinstance(target, Target):
             raise TypeError(f"relay takes what lookup() or target_for() made, not {target!r}")
@@ -227,9 +230,9 @@ def check_targets(worker: WorkerContext, targets: list[Target]) -> None:
 
 
 def is_colleague(worker: WorkerContext, user: Uri, home: bytes) -> bool:
-    """Whether somebody is a user of the same domain; where users are one by any name, of ours.
+    """Return True if `user` is in the domain `home`; without `use_domain`, any local domain.
 
-    Who names our address with a port that is none of ours is not asked for a password.
+    A URI with a local address but a foreign port does not count, because it is never challenged.
     """
     domains = worker.registrar.rules.domains
     own = domains.home_of(user.host)
@@ -240,7 +243,7 @@ def is_colleague(worker: WorkerContext, user: Uri, home: bytes) -> bool:
 def request_from(
     worker: WorkerContext, message: Message, source: Address, listener: int
 ) -> ProxyRequest:
-    """A Request, without the cost of calling a class, which is that of most of a policy."""
+    """Create a `Request` without calling the class, which costs as much as most policies."""
     kind: type[ProxyRequest] = worker.request_class
     made = kind.__new__(kind)
     made.begin(worker, message, source, listener)
@@ -250,7 +253,7 @@ def request_from(
 def call_from(
     worker: WorkerContext, invite: Message, source: Address, listener: int, user: User | None
 ) -> ProxyRequest:
-    """An INVITE of ours for somebody else, at the expense of `user`."""
+    """Create a `Request` for a server-generated INVITE that is billed to `user`."""
     made = request_from(worker, invite, source, listener)
     made.forwarder = user
     return made

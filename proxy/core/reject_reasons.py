@@ -1,7 +1,7 @@
-"""What a call's record says of a refusal, and of the way that the call went.
+"""CDR fields that say why a call was rejected and which route it took.
 
-Policies do nothing for it. Whatever says no to what a policy asks (`join_profile`, `pipe`, `lookup`
-and so on) leaves its name in `request.refuser`, and the answer takes that along.
+Policies need not set them. Any API call that denies a request (`join_profile`, `pipe`, `lookup` and
+so on) stores its name in `request.refuser`, which is recorded with the response.
 """
 
 from __future__ import annotations
@@ -25,20 +25,21 @@ from proxy.registrar.layout import DENIED
 from proxy.registrar.lookup import Target
 from proxy.sip.uri import parse_uri
 
-OF_NO_PHONE = frozenset({404, 410, 480, 604})  # an empty look-up is a reason for these alone
-LONGEST = 200  # bytes of what came by the network
+# only these statuses are attributed to an empty lookup
+OF_NO_PHONE = frozenset({404, 410, 480, 604})
+LONGEST = 200  # maximum bytes kept of values from the network
 COUNTERS = {
     kind.strip(): BY_NAME["sipherd:refusals_" + kind.decode().strip().replace(" ", "_")]
     for kind in KINDS
 }
 
-Told = dict[bytes, bytes]  # later fields of a call's record (proxy/dialog/decoded.py)
+Told = dict[bytes, bytes]  # extension fields of a dialog record
 
 
 def refusal(
     relay: Relay, branch: Branch | None, refuser: bytes, status: int, phrase: bytes
 ) -> Told:
-    """Of an answer of our own, to a call that had come as far as `branch`; it is counted."""
+    """Count a rejected call and return its CDR fields; `branch` is the branch tried, if any."""
     if refuser == NO_PHONE and status not in OF_NO_PHONE:
         refuser = POLICY
     told = {} if branch is None else way(relay, branch.target)
@@ -50,13 +51,13 @@ def refusal(
 
 
 def failure(relay: Relay, branch: Branch) -> Told:
-    """Of the failure of a branch that goes upstream."""
+    """Count a branch failure that is forwarded upstream, and return its CDR fields."""
     phrase = b"" if branch.response is None else branch.response.reason
     return refusal(relay, branch, decider(relay, branch), branch.status, phrase)
 
 
 def decider(relay: Relay, branch: Branch) -> bytes:
-    """Who has said no on a branch."""
+    """Return the cause of a branch's failure: a gateway, phone, server, media or no response."""
     target, client = branch.target, branch.client
     if target.provenance & DENIED:
         return FORBIDDEN_TARGET
@@ -69,7 +70,7 @@ def decider(relay: Relay, branch: Branch) -> bytes:
 
 
 def way(relay: Relay, target: Target) -> Told:
-    """The gateways that were tried, that of `target` last, and the number as it was sent there."""
+    """Return the CDR fields for the gateways tried (`target`'s last) and the number sent."""
     told = {}
     if relay.brought is not None:
         tried = sorted(relay.brought, key=lambda one: one[0] is target)

@@ -1,4 +1,4 @@
-"""What all branches of one forwarded request share, and how each is built (RFC 3261 §16.6)."""
+"""State shared by all branches of a forwarded request, and how each is built (RFC 3261 §16.6)."""
 
 from __future__ import annotations
 
@@ -39,7 +39,8 @@ REMEMBERED_BYTES = bounds.REMEMBERED_BYTES
 NO_ORIGINALS: dict[int, bytes] = {}
 NO_ROUTES: list[bytes] = []
 NOBODY = b'"Anonymous" <sip:anonymous@anonymous.invalid>'  # RFC 3323 §4.1.1.3
-REFRESHING = ("INVITE", "UPDATE", "NOTIFY", "REFER", "SUBSCRIBE")  # RFC 3261 §12.2, RFC 6665
+# target refresh methods: RFC 3261 §12.2, RFC 6665
+REFRESHING = ("INVITE", "UPDATE", "NOTIFY", "REFER", "SUBSCRIBE")
 FULL_BREADTH = b"Max-Breadth: %d\r\n" % DEFAULT_BREADTH
 _draft = Draft()
 
@@ -47,17 +48,17 @@ _draft = Draft()
 @cython.freelist(64)
 @cython.cclass
 class Relay:
-    """One request to be forwarded; `build` makes the datagram of a branch.
+    """The forwarding state of one request; `build` creates the datagram for a branch.
 
-    `drop_routes` leading Route values are ours and go, and with `drop_last` the last one, which
-    a strict router meant as the Request-URI; `changes` are what the policy wants otherwise in the
-    headers, `originals` the From and To that it has changed, as they came.
+    The first `drop_routes` Route values are ours and are removed. With `drop_last` so is the last
+    one, where a strict router put the Request-URI. `changes` has the policy's header changes, and
+    `originals` the received values of a rewritten From or To.
     """
 
     def begin(
         self, worker: WorkerContext, message: Message, source: Address, listener: int
     ) -> None:
-        """What there is before anything is decided; arguments of `__init__` would cost more."""
+        """Initialise the state; this is cheaper than passing arguments to `__init__`."""
         self.worker = worker
         self.message = message
         self.source = source
@@ -65,58 +66,59 @@ class Relay:
         self.invite = message.data[message.start] == ord("I") and message.method == "INVITE"
         self.request_uri = message.request_uri
         self.top_via = b""
-        self.origin = b""  # the host it came from, and by which connection, once a branch is made
+        self.origin = b""  # source host and connection, set when the first branch is built
         self.drop_routes = 0
         self.drop_last = False
         self.record_route = False
         self.changes: HeaderChanges | None = None
         self.originals: dict[int, bytes] = NO_ORIGINALS
-        self.leave_by = -1  # the listener on the other side, if the Route says it (RFC 5658)
+        self.leave_by = -1  # the outgoing listener, if the Route names one (RFC 5658)
         self.loop = -1
         self.left: list[bytes] | None = None
-        self.did = b""  # of the dialog this request belongs to, or is to set up
-        self.dialog: Dialog | None = None  # that one, if the call is tracked
-        self.number = 0  # the CSeq it came with, if it goes on with another
-        self.tokens = b""  # what our Route says of where the two sides are (flow_token.py)
-        self.from_caller = True  # whose Route that was
+        self.did = b""  # ID of the dialog that the request belongs to or creates
+        self.dialog: Dialog | None = None  # that dialog, if the call is tracked
+        self.number = 0  # the received CSeq if it is forwarded with another, else 0
+        self.tokens = b""  # flow tokens from our Route, with both parties' real addresses
+        self.from_caller = True  # whether the caller sent the request
         self.caller_token: bytes | None = None
-        self.brought: list[tuple[Target, bytes]] | None = None  # to gateways, with their names
-        self.has_media = True  # unless no engine has taken the call
-        self.account = b""  # user@domain of who calls, once a password has shown it
+        # gateway targets tried, with their names
+        self.brought: list[tuple[Target, bytes]] | None = None
+        self.has_media = True  # False if no media relay accepted the call
+        self.account = b""  # the authenticated caller as user@domain
         self.party_tokens = b""  # for the Record-Route of the next branch (toll_fraud/guard.py)
         self.referred_uri = b""  # the 3xx Contact or Refer-To that the policy is routing
-        self.path = b""  # for another registrar: where this phone is reached (path.py)
-        self.hides_path = False  # in the answer
-        self.hiding: Hidden | None = None  # what neither side is to see of the other
+        self.path = b""  # flow tokens for a Path header to another registrar
+        self.hides_path = False  # remove Path from the response
+        self.hiding: Hidden | None = None  # topology hiding state
 
     def fix_via(self) -> bytes:
-        """The request's own top Via with received and rport filled in (§18.2.1, RFC 3581)."""
+        """Return the request's top Via with received and rport filled in (§18.2.1, RFC 3581)."""
         if not self.top_via:
             self.top_via = top_via_fixed(self.message, self.source)
         return self.top_via
 
     def amended(self) -> HeaderChanges:
-        """The changes of the headers, made when the first is wanted."""
+        """Return the request's `HeaderChanges`, creating it on first use."""
         if self.changes is None:
             self.changes = HeaderChanges(self.message)
         return self.changes
 
     def rename(self, header: int, value: bytes) -> None:
-        """Another From or To; `reply.py` sees to it that the caller gets back its own."""
+        """Rewrite From, To or Call-ID; `ReplyRewriter` restores the original in responses."""
         index = self.message.first_of(header)
         if not self.originals:
             self.originals = {}
         self.originals[header] = self.message.value(index)
-        self.caller_token = None  # which carries the names
+        self.caller_token = None  # the token includes From and To
         self.amended().edit(index, value)
 
     def redirect(self, uri: bytes) -> None:
-        """Another Request-URI; branches stay those of the request as it came (R4)."""
+        """Change the Request-URI; the loop hash stays that of the received request (R4)."""
         self.sign()
         self.request_uri = uri
 
     def take_whole_route(self, did: bytes, tokens: bytes) -> None:
-        """The Route is a single one, our own for this dialog."""
+        """Record that the only Route value is our own entry for this dialog."""
         self.drop_routes = 1
         self.leave_by = self.listener
         self.left = NO_ROUTES
@@ -124,12 +126,12 @@ class Relay:
         self.tokens = tokens
 
     def other_side(self, contact: bytes) -> bytes:
-        """Where the other side of a call is, if not at this Contact of its."""
+        """Return the other party's real address from our Route's flow token; empty if none."""
         side = CALLEE if self.from_caller else CALLER
         return reach_in(self.worker.signer, self.tokens, side, self.message.call_id, contact)
 
     def tell_new_address(self) -> None:
-        """Another Contact for a side that is no longer where our Route has said it was."""
+        """Rewrite the Contact of a sender whose address no longer matches its flow token."""
         message = self.message
         index = message.first_of(CONTACT)
         if index < 0 or message.method not in REFRESHING:
@@ -143,7 +145,7 @@ class Relay:
             self.amended().edit(index, contact_at(contact, reach))
 
     def routes(self) -> list[bytes]:
-        """The Route values that are left for those behind us."""
+        """Return the Route values that remain after our own are removed."""
         if self.left is None:
             self.left = NO_ROUTES
             if self.message.has(ROUTE):
@@ -154,7 +156,7 @@ class Relay:
         return self.left
 
     def sign(self) -> int:
-        """The loop part of every branch of this request (RFC 5393 §4.2)."""
+        """Return the loop detection hash used in every branch of this request (RFC 5393 §4.2)."""
         if self.loop < 0:
             routes = self.routes()
             joined = b",".join(routes) if routes else b""
@@ -162,18 +164,20 @@ class Relay:
         return self.loop
 
     def unsupported(self) -> bytes:
-        """What Proxy-Require wants of us (§16.3 step 5) that neither we nor the policy can do.
+        """Return the unsupported Proxy-Require options, comma-separated (§16.3 step 5).
 
-        A policy takes the header away, or what it supports out of it. Privacy (RFC 3323) we know.
+        A policy supports an option by removing it from the header. `privacy` (RFC 3323) is built
+        in.
         """
         lines = self.amended().final(b"Proxy-Require")
         wanted = [option for line in lines for option in split_commas(line)]
         return b", ".join(option for option in wanted if option.lower() != b"privacy")
 
     def find(self, target: Target, asking: Any) -> Address | None:
-        """The address of a target; None where the DNS is asked for it, and tells `asking.located`.
+        """Return a target's address, or None if a DNS lookup was started for it.
 
-        BadMessage and LocateError say that nothing leads there.
+        The lookup's result goes to `asking`. Raises BadMessage or LocateError if the target is
+        unusable.
         """
         address = self.known_address(target)
         if address is None:
@@ -186,7 +190,7 @@ class Relay:
         return address
 
     def known_address(self, target: Target) -> Address | None:
-        """The address of a target seen before that says it literally: the usual case, quickly."""
+        """Return a target's address from the cache of IP literals (the fast path), or None."""
         if len(target.path) > 0 or len(target.next_hop) > 0 or len(self.routes()) > 0:
             return None
         found = self.worker.literals.get(target.received if target.received else self.named(target))
@@ -197,7 +201,7 @@ class Relay:
         return found
 
     def remember(self, target: Target, address: Address) -> None:
-        """For `known_address`; bounded by forgetting everything now and then."""
+        """Cache a target's address for `known_address`; a full cache is cleared first."""
         text = target.received or self.named(target)
         if target.next_hop:
             return
@@ -207,16 +211,16 @@ class Relay:
             self.worker.literals[text] = address
 
     def named(self, target: Target) -> bytes:
-        """The URI of a target, for `remember`: on a side that speaks by a stream it means that."""
+        """Return a target's address cache key: its URI, plus the listener for stream transports."""
         if self.leave_by < STREAM_LISTENERS:
             return target.uri
         return b"%d %b" % (self.leave_by, target.uri)
 
     def next_hop(self, target: Target) -> Uri:
-        """Where a branch goes (§16.6-7).
+        """Return the next-hop URI of a branch (§16.6 step 7).
 
-        What the policy says, Path, remaining Route, received address, or the target. Within a call
-        the recorded route says how, where these do not.
+        In order of precedence: the policy's next hop, Path, remaining Route, received address,
+        target URI. If that names no transport, an in-dialog request uses the recorded route's.
         """
         if target.next_hop:
             return parse_uri(target.next_hop)
@@ -232,10 +236,10 @@ class Relay:
         return spoken_as(found, self.worker.identity.way_of(self.leave_by))
 
     def way_out(self, target: Target, address: Address) -> int:
-        """The listener to send by; -1 if none fits.
+        """Return the listener to send from, or -1 if none fits.
 
-        Where the target registered, or the policy wants it to leave, or the call has left before;
-        else the one that leads there.
+        Preference goes to the target's socket (from its registration or the policy), then the
+        dialog's, then any with a route to the address.
         """
         identity = self.worker.identity
         chosen = self.leave_by
@@ -244,7 +248,7 @@ class Relay:
         return identity.listener_by(address, chosen, self.listener)
 
     def branch(self, target: Target, attempt: int) -> bytes:
-        """The branch parameter towards a target; each address tried has its own."""
+        """Return the Via branch for a target; each attempted address gets its own."""
         signer, source = self.worker.signer, self.source
         if not self.origin:
             self.origin = source.host + flow_name(source) if source.flow else source.host
@@ -252,7 +256,7 @@ class Relay:
         return signer.branch(self.message, self.origin, self.sign(), aim)
 
     def build(self, target: Target, branch: bytes, listener: int, breadth: int) -> bytes:
-        """The datagram of one branch, leaving by `listener`; `breadth` 0 says nothing of it."""
+        """Build the request for one branch, sent from `listener`; `breadth` 0 omits Max-Breadth."""
         if self.hiding is not None:
             assert self.worker.features.topology is not None
             return self.worker.features.topology.build_request(
@@ -262,7 +266,8 @@ class Relay:
         identity = self.worker.identity
         changes = self.changes
         own_lines = target.headers
-        if target.methods and withholds_identity(message, changes):  # a phone: nobody trusts it
+        # phones are outside the trust domain
+        if target.methods and withholds_identity(message, changes):
             changes = self.amended().without(IDENTITY)
             own_lines = without_identity(own_lines)
         insert = _draft
@@ -285,7 +290,7 @@ class Relay:
             strict = len(routes) > 0 and not is_loose(routes[0])
             if strict or self.drop_last:
                 if strict:
-                    # §16.6 step 6: a strict router wants itself in the Request-URI
+                    # §16.6 step 6: a strict router expects its own URI as the Request-URI
                     routes.append(b"<" + request_uri + b">")
                     request_uri = parse_name_addr(routes.pop(0)).uri
                 if routes:
@@ -314,7 +319,7 @@ class Relay:
     def limit_breadth(
         self, edits: tuple[tuple[int, bytes | None], ...], insert: Draft, breadth: int
     ) -> tuple[tuple[int, bytes | None], ...]:
-        """Say how many parallel branches those behind us may still open (RFC 5393 §5.3.3)."""
+        """Set Max-Breadth for downstream proxies (RFC 5393 §5.3.3); return the updated edits."""
         index = self.message.first_of(MAX_BREADTH)
         if index >= 0:
             return (*edits, (index, b"%d" % breadth))
@@ -322,7 +327,7 @@ class Relay:
         return edits
 
     def breadth(self) -> int:
-        """The parallel branches this request may still open."""
+        """Return the request's Max-Breadth, capped at the default."""
         value = self.message.header(MAX_BREADTH)
         if value is None:
             return DEFAULT_BREADTH
@@ -331,7 +336,7 @@ class Relay:
         return min(int(value), DEFAULT_BREADTH)
 
     def add_record_routes(self, insert: Draft, listener: int, target: Target) -> None:
-        """Our Record-Route; two when the other side knows us by another address (RFC 5658)."""
+        """Add our Record-Route; two entries if the sides see different addresses (RFC 5658)."""
         message = self.message
         cookie = self.worker.signer.route_cookie(message.call_id, message.from_tag, self.did)
         tokens = self.flow_tokens(target)
@@ -349,7 +354,7 @@ class Relay:
         insert.add(b"\r\n")
 
     def add_path(self, insert: Draft, listener: int, target: Target) -> None:
-        """Our Path; two when the phone knows us by another address."""
+        """Add our Path; two entries if phone and registrar use different listeners."""
         insert.add(b"Path: " + self.worker.identity.route_by(listener, target.our_name))
         insert.add(self.path)
         if listener != self.listener:
@@ -357,7 +362,7 @@ class Relay:
         insert.add(b">\r\n")
 
     def called_by(self) -> bytes:
-        """The name by which the sender knows us, if it is a gateway that does."""
+        """Return the host name by which the sending gateway knows this server, or empty bytes."""
         worker = self.worker
         uri = parse_uri(self.message.request_uri)
         name: bytes = worker.identity.names.get((uri.host, uri.port), b"") if uri.port else b""
@@ -367,7 +372,10 @@ class Relay:
         return name
 
     def names_us(self, target: Target) -> bool:
-        """Whether Contact has our name for this target, and our Route brings the caller's back."""
+        """Return True if Contact is replaced by our host name for this target.
+
+        That requires our Route to carry the caller's real Contact.
+        """
         message = self.message
         contact = message.header(CONTACT)
         if contact is None or (self.changes is not None and self.changes.given(CONTACT)):
@@ -378,7 +386,7 @@ class Relay:
         return self.from_caller and known == [contact_uri(contact)]
 
     def find_caller(self) -> None:
-        """The caller's own Contact for the one that a gateway has got instead."""
+        """Restore the caller's real Contact in a Request-URI that has our substitute for it."""
         uri = parse_uri(self.request_uri)
         if (uri.host, uri.port) in self.worker.identity.names:
             signer, call_id = self.worker.signer, self.message.call_id
@@ -386,9 +394,9 @@ class Relay:
                 self.request_uri = contact
 
     def flow_tokens(self, target: Target) -> bytes:
-        """Where caller and callee are reached, as far as their Contacts do not lead there.
+        """Return our Record-Route's flow tokens for a caller or callee behind NAT.
 
-        And what the policy has made of their names.
+        They include the original and rewritten From and To, if the policy changed them.
         """
         signer = self.worker.signer
         call_id = self.message.call_id
@@ -411,7 +419,7 @@ class Relay:
         return tokens
 
     def names(self) -> list[bytes]:
-        """From and To as they came, and as they go on; empty where that is the same."""
+        """Return [original From, new From, original To, new To]; unchanged ones are empty."""
         found = [b"", b"", b"", b""]
         for at, header in ((0, FROM), (2, TO)):
             if header in self.originals and self.changes is not None:
@@ -421,7 +429,7 @@ class Relay:
         return found
 
     def show_names(self) -> None:
-        """Within a dialog: each side goes on with the names that it has seen before."""
+        """Rewrite an in-dialog request's From and To to the values that its receiver knows."""
         if not holds(self.tokens, NAMES):
             return
         message = self.message
@@ -438,14 +446,14 @@ class Relay:
                 self.rename(header, name + (b";" + address.params if address.params else b""))
 
     def hide_caller(self) -> None:
-        """Nobody's name and address in From, with the caller's tag."""
+        """Replace From with the anonymous URI, keeping the caller's tag."""
         params = self.message.from_addr.params
         self.rename(FROM, NOBODY + (b";" + params if params else b""))
 
     def add_own_route(
         self, insert: Draft, route: bytes, double: bytes, tokens: bytes, cookie: bytes
     ) -> None:
-        """What names one of our listeners, for this dialog and no other."""
+        """Append one Record-Route entry with this dialog's ID, flow tokens and cookie."""
         insert.add(route)
         insert.add(double)
         if self.did:
@@ -458,5 +466,5 @@ class Relay:
 
 
 def is_loose(route: bytes) -> bool:
-    """Whether a Route value names a loose router (§19.1.1)."""
+    """Return True if a Route value names a loose router (§19.1.1)."""
     return parse_uri(parse_name_addr(route).uri).lr

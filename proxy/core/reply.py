@@ -1,8 +1,7 @@
-"""A response on its way up: what `on_reply` of a policy sees, and what becomes of it.
+"""Responses on their way upstream: the `Reply` API for `on_reply`, and header restoration.
 
-A policy may change From and To of what goes on (`change_from`, `change_to`); whoever sent the
-request gets back what it wrote (RFC 3261 §8.2.6.2), so every response of such a request is put
-right here.
+A policy may rewrite a request's From and To (`change_from`, `change_to`). The sender must get its
+own values back (RFC 3261 §8.2.6.2), so they are restored here in every response.
 """
 
 from __future__ import annotations
@@ -21,11 +20,11 @@ from proxy.sip.patching import forwarded_response
 
 
 class Reply:
-    """One response of one branch, before it goes upstream."""
+    """A branch's response, as passed to the policy's `on_reply` before it is forwarded."""
 
     def __init__(self, message: Message, target: Target) -> None:
         self.message = message
-        self.sent = message  # with the body that goes on
+        self.sent = message  # the message with the body to forward
         self.target = target
         self.changes = HeaderChanges(message)
         self.dropped = False
@@ -42,30 +41,31 @@ class Reply:
 
     @property
     def method(self) -> str:
-        """The method of the request that it answers."""
+        """The method of the request that this response belongs to."""
         return self.message.cseq_method
 
     def add_header(self, name: str | bytes, value: str | bytes) -> None:
-        """Add a header line."""
+        """Add a header line to the forwarded response."""
         self.changes.add(as_bytes(name), as_bytes(value))
 
     def remove_header(self, name: str | bytes) -> int:
-        """Take away every line of a header; how many there were."""
+        """Remove all lines of a header from the response; return how many there were."""
         return self.changes.remove(as_bytes(name))
 
     def replace_header(self, name: str | bytes, value: str | bytes) -> None:
-        """Leave one line of a header, with this value."""
+        """Replace all lines of a header in the response with a single one."""
         self.changes.replace(as_bytes(name), as_bytes(value))
 
     def replace_body(self, body: str | bytes, content_type: str | bytes = b"") -> None:
-        """Send this body on in place of its own; empty: none."""
+        """Replace the body of the forwarded response; an empty `body` removes it."""
         given = as_bytes(body), as_bytes(content_type or b"")
         self.sent = change_body(self.message, self.changes, *given)
 
     def drop(self) -> None:
-        """Keep a provisional response back; a final one has to reach the caller.
+        """Do not forward this provisional response; raise ValueError for a final one.
 
-        So has a reliable one: a callee that gets no PRACK ends the call (RFC 3262 §3).
+        A reliable provisional response is forwarded anyway, because a callee that gets no PRACK
+        ends the call (RFC 3262 §3).
         """
         if self.message.status >= 200:
             raise ValueError("only a provisional response can be dropped")
@@ -73,17 +73,17 @@ class Reply:
         self.dropped = b"100rel" not in needed
 
 
-Show = Callable[[Reply], bool]  # to the policy's on_reply; False: it failed
+Show = Callable[[Reply], bool]  # calls the policy's on_reply; False if it raised
 
 
 class ReplyRewriter:
-    """Shows each response to the policy, and restores From and To."""
+    """Passes each response to the policy's `on_reply` and restores From and To."""
 
     def __init__(self, relay: Relay, identity: Identity, show: Show | None) -> None:
         self.relay = relay
         self.identity = identity
         self.show = show
-        self.contact = b""  # what the policy has put into the last one's Contact
+        self.contact = b""  # the Contact that the policy set in the last response
 
     def revised(
         self,
@@ -92,9 +92,9 @@ class ReplyRewriter:
         lines: bytes,
         edits: tuple[tuple[int, bytes | None], ...],
     ) -> bytes:
-        """The datagram to send upstream, with `lines` added; b"" for a response that is dropped.
+        """Return the response to forward, with `lines` added; b"" if the policy dropped it.
 
-        `edits` are made as well, unless the policy has changed the same header.
+        `edits` are applied too, unless the policy changed the same header.
         """
         reply = Reply(message, target)
         reply.changes.edits = edits
@@ -109,12 +109,12 @@ class ReplyRewriter:
         return forwarded_response(reply.sent, changes.edits, changes.insert() + lines)
 
     def restore(self, reply: Reply) -> None:
-        """From and To as the caller wrote them, with the callee's tag; no Path if it knows none."""
+        """Restore the request's From, To (plus tag) and Call-ID, and remove Path if unsupported."""
         message = reply.message
         if self.relay.hides_path:
             reply.changes.remove(b"Path")
         originals = self.relay.originals
-        if CALL_ID in originals:  # of a call that is joined with another
+        if CALL_ID in originals:  # a bridged call
             reply.changes.edit(message.first_of(CALL_ID), originals[CALL_ID])
         if FROM in originals:
             reply.changes.edit(message.first_of(FROM), originals[FROM])

@@ -1,8 +1,7 @@
-"""What the core knows of a request and does with it: the server side (RFC 3261 §16.3, §18.2).
+"""The server side of a request: its state and core handling (RFC 3261 §16.3, §18.2).
 
-`Request` (proxy/api/request.py) adds what a policy may ask and do, and no state.
-`proxy/core/runner.py` runs the policy. Whatever ends without an answer is given one here. A
-server transaction is made when state has to be kept.
+`Request` adds the policy API but no state, and `Server` runs the policy. A request that the policy
+leaves without a response gets one here. A server transaction is created only when state is needed.
 """
 
 from __future__ import annotations
@@ -55,38 +54,39 @@ if TYPE_CHECKING:
 
 NOTHING = b""
 TRYING = 0
-TIME_OUT = 0  # timers of an Outcome
+TIME_OUT = 0  # timer IDs of an `Outcome`
 KEEPING = 1
-KEPT_AFTER = 1.0  # seconds: who answers sooner costs nothing
-LOOKS = 15  # at whether it has gone on: after three seconds others may think that we are down
-RELAYED_HEADER_LINES = bounds.HEADER_LINES - 16  # the rest is for what we and the policy add
+KEPT_AFTER = 1.0  # seconds; calls answered sooner are never stored
+LOOKS = 15  # postponements of 100 Trying: after three seconds peers may consider us down
+# leaves room for lines that the core and the policy add
+RELAYED_HEADER_LINES = bounds.HEADER_LINES - 16
 
 
 class Outcome(Pending):
-    """How a relay ended; await it. `status` 0 means: not yet.
+    """The awaitable result of `relay()`; `status` is 0 until it has completed.
 
-    `response` is the best failure as it came, None when nobody said anything.
+    `response` is the best failure response as received, or None if there was none.
     """
 
     def __init__(self) -> None:
         self.begin()
 
     def begin(self) -> None:
-        """What there is at first, for whoever makes many."""
+        """Initialise the state; cheaper than calling the class."""
         self.promise()
         self.status = 0
         self.under_way = True
         self.response: Message | None = None
-        self.context: Fork | None = None  # of a relay that may take only so long
+        self.context: Fork | None = None  # set if the relay has a timeout
         self.timeout = 0.0
-        self.kept = NOTHING  # the key of its request, where the next worker finds it
+        self.kept = NOTHING  # key of the stored request, for recovery by another worker
 
     def outcome(self) -> Outcome:
-        """What `await` gives: itself."""
+        """Return the outcome itself as the value of `await`."""
         return self
 
     def end(self, status: int) -> None:
-        """The relay is over."""
+        """Complete the outcome with `status` and remove the stored request."""
         context = self.context
         if self.kept and context is not None:
             for feature in context.worker.features.on_wait_ended:
@@ -96,7 +96,7 @@ class Outcome(Pending):
         self.finish(None)
 
     def bound(self, context: Fork, timeout: float, now: float) -> None:
-        """Let the relay take only so long."""
+        """Start the relay's timeout and, for an initial INVITE, the timer that stores it."""
         self.context = context
         self.timeout = rounded(timeout)
         timers = context.worker.layer.timers
@@ -105,7 +105,7 @@ class Outcome(Pending):
             timers.start(now, KEPT_AFTER, self, KEEPING)
 
     def fire(self, timer: int, now: float) -> None:
-        """The relay has taken as long as it may, or so long that it ought to outlive the worker."""
+        """Handle the relay's timeout, or store a request that has been ringing for a while."""
         context = self.context
         if context is not None and timer == KEEPING:
             self.keep(context)
@@ -113,7 +113,7 @@ class Outcome(Pending):
             context.time_out(now)
 
     def keep(self, context: Fork) -> None:
-        """Let the policy go on in another worker if this one dies (R20)."""
+        """Store the request, so that another worker can rerun the policy after a crash (R20)."""
         worker, relay = context.worker, context.relay
         if self.waiter is not None:
             until = worker.wall + int(self.timeout)
@@ -131,7 +131,7 @@ def new_fork(relay: Relay) -> Fork:
 
 
 def usual_target(relay: Relay, own_route: bool) -> Target:
-    """Along the Route, or to the Request-URI; within a call strangers learn no withheld name."""
+    """Return the default target (Route or Request-URI), applying in-dialog identity privacy."""
     target = target_within(relay)
     for feature in relay.worker.features.on_default_target:
         feature.on_default_target(relay, target, own_route)
@@ -141,7 +141,7 @@ def usual_target(relay: Relay, own_route: bool) -> Target:
 
 
 class ServerRequest(PolicyRunner):
-    """One new request, its policy at work, and what has been done about it so far."""
+    """A new request with its running policy and its response and forwarding state."""
 
     def __init__(
         self, worker: WorkerContext, message: Message, source: Address, listener: int
@@ -151,7 +151,7 @@ class ServerRequest(PolicyRunner):
     def begin(
         self, worker: WorkerContext, message: Message, source: Address, listener: int
     ) -> None:
-        """What there is at first, for whoever makes many."""
+        """Initialise the state; cheaper than calling the class."""
         self.serve(worker)
         self.message = message
         self.source = source
@@ -162,31 +162,31 @@ class ServerRequest(PolicyRunner):
         self.policy: Callable[[Any], Coroutine[Any, Any, None]] | None = None
         self.server: Transaction | None = None
         self.context: Fork | None = None
-        self.answered = 0  # the final status that went upstream
+        self.answered = 0  # the final status sent upstream, 0 if none yet
         self.dropped = False
-        self.elsewhere = False  # another worker has it
+        self.elsewhere = False  # handed over to another worker or node
         self.cancelled = False
-        self.waiting = False  # for the database; the answer will come without the policy
+        self.waiting = False  # the response is sent after a database write, without the policy
         self.own_route = False
-        self.from_home = False  # another node of ours has decided about it (homes.py)
-        # what policies ask of every request; slots.pyx makes these quick to read
+        self.from_home = False  # another node of the cluster has already run the policy
+        # read by nearly every policy; slots.pyx makes these fast
         self.last_hop = message.max_forwards == 0
         self.in_dialog = len(message.to_tag) > 0
         self.outcome: Outcome | None = None
-        self.tried = 0  # branches of relays before the last one
-        self.unplaced = 0  # what to answer if the policy finds no other way: no gateway took it
-        self.refuser = NOTHING  # what has said no last to the policy (reasons.py)
-        self.forwarder: User | None = None  # whose phone has sent it elsewhere: he calls now
-        self.been: list[bytes] | None = None  # the users whom it has been for until then
-        # what the policy has asked for, once it has
+        self.tried = 0  # number of branches before the latest `relay()`
+        self.unplaced = 0  # status to send if the policy does nothing else, e.g. no gateway
+        self.refuser = NOTHING  # the last check that denied the request, for the CDR
+        self.forwarder: User | None = None  # the user who redirected or transferred the call
+        self.been: list[bytes] | None = None  # AoRs already tried while following redirects
+        # created on first use
         self._uri: Uri | None = None
         self._values: dict[Any, Any] | None = None
         self._description: Description | None = None
 
-    # -- the policy at work ---------------------------------------------------------------------
+    # -- running the policy ---------------------------------------------------------------------
 
     def run(self, policy: Callable[[Any], Coroutine[Any, Any, None]]) -> None:
-        """Give the request to the policy."""
+        """Preprocess the Route and run the policy for the request."""
         self.policy = policy
         message = self.message
         if (
@@ -209,24 +209,24 @@ class ServerRequest(PolicyRunner):
         self.start(policy)
 
     def may_await(self, pending: Pending) -> bool:
-        """Whether what the policy awaits will come, and to nobody else."""
+        """Return True if `pending` is going to complete and has no other waiter."""
         if isinstance(pending, Outcome) and pending is not self.outcome:
             return False
         return pending.under_way and pending.waiter is None
 
     def can_wait(self) -> bool:
-        """Whether repetitions end here meanwhile; else it is refused or handed over."""
+        """Ensure a transaction before the policy suspends; False if rejected or handed over."""
         return self.server is not None or self.answered > 0 or self.dropped or self.hold()
 
     def refused(self, error: BadMessage) -> None:
-        """The policy has met with what is no SIP, or with a bound: the caller hears of it."""
+        """Reply with the status of a BadMessage that the policy raised."""
         if isinstance(error, BadUri):
             self.worker.counters.add(ids.BAD_URIS_RCVD, 1)
         headers = error.headers if isinstance(error, Refused) else b""
         self.fail(error.status, error.reason, headers)
 
     def fail(self, status: int, reason: str, headers: bytes = b"") -> None:
-        """Answer for a policy that could not."""
+        """Send an error response on behalf of a failed policy, and end any fork."""
         self.refuser = FAULT if not reason else OVERLOAD if status == 503 else REQUEST
         self.answer(status, reason.encode() or reason_phrase(status), headers, b"")
         calls = self.worker.features.dialogs
@@ -236,28 +236,28 @@ class ServerRequest(PolicyRunner):
             calls.on_rejected(self.relaying, status)
 
     def mistaken(self, error: BaseException) -> None:
-        """The policy itself is at fault, whatever else it has forgotten: 500, and a log line."""
+        """Log an exception in the policy and reply 500."""
         PolicyRunner.mistaken(self, error)
         self.fail(500, "")
 
     def cause(self) -> bytes:
-        """This very request, however often it is repeated."""
+        """Return an ID for the request that is the same for its retransmissions."""
         message = self.message
         return b"%b %b %d" % (message.call_id, message.from_tag, message.cseq)
 
     def concerned(self) -> dict[str, object]:
-        """Which call a line of the log is about."""
+        """Return the Call-ID and method as context fields for log lines."""
         return {"call_id": self.message.call_id, "method": self.method}
 
-    # -- before it goes on ----------------------------------------------------------------------
+    # -- before forwarding ----------------------------------------------------------------------
 
     def redirect(self, uri: bytes) -> None:
-        """Another Request-URI, for the policy as well."""
+        """Change the Request-URI, for both forwarding and the policy."""
         self.relaying.redirect(uri)
         self._uri = None
 
     def prepare(self) -> None:
-        """§16.4: take our own entries off the Route."""
+        """Remove our own Route entries (§16.4) and undo topology hiding."""
         relay = self.relaying
         self.own_route = prepare_routes(relay)
         if not self.own_route and self.uncover():
@@ -265,7 +265,7 @@ class ServerRequest(PolicyRunner):
         if self.own_route:
             if relay.tokens:
                 relay.show_names()
-            # It may be the first that its receiver hears of a subscription (RFC 6665 §4.3).
+            # This NOTIFY may create the subscription's dialog (RFC 6665 §4.3).
             if self.method == "NOTIFY" and not relay.did:
                 relay.record_route = True
         else:
@@ -273,13 +273,13 @@ class ServerRequest(PolicyRunner):
                 feature.on_foreign_route(self)
 
     def uncover(self) -> bool:
-        """Whether this came to a Contact that we have shown for another; then it is for that."""
+        """Undo topology hiding for a request to a masked Contact; return True if it was one."""
         found = topology_of(self.worker).restore_request(self.message)
         if found is None:
             return False
         self.message, hidden = found
         relay = self.relaying
-        # An INVITE of our own has its Via and its record by now (joints/accepting.py).
+        # A transfer's INVITE already has its Via and dialog record.
         kept = relay.top_via, relay.origin, relay.record_route, relay.did, relay.dialog
         if hidden is None:
             hidden = relay.hiding
@@ -289,11 +289,13 @@ class ServerRequest(PolicyRunner):
         return True
 
     def passes(self) -> bool:
-        """Whether Max-Forwards lets the request go on; nothing is answered."""
+        """Return True if Max-Forwards and loop detection allow forwarding; sends no response."""
         return self.message.max_forwards != 0 and not has_looped(self.relaying, self.source)
 
     def may_be_relayed(self) -> bool:
-        """§16.3: Max-Forwards, loops, Proxy-Require, our own bounds; answers what it refuses."""
+        """Check Max-Forwards, loops, Proxy-Require and size (§16.3); else reject, returning
+        False.
+        """
         message = self.message
         self.refuser = REQUEST
         if message.max_forwards == 0:
@@ -311,10 +313,11 @@ class ServerRequest(PolicyRunner):
         return False
 
     def hold(self) -> bool:
-        """Make the server transaction, so that retransmissions end here; False if full (503).
+        """Create the server transaction, which absorbs retransmissions; return True if it exists.
 
-        What stood alone until now may have been received by another worker than the owner of its
-        Call-ID (R3). Then the owner gets it, begins anew, and here it is dropped.
+        If the transaction table is full, the request gets 503. A so far stateless request may be on
+        a worker that does not own its Call-ID (R3); it is then handed to the owner, which starts
+        over, and is dropped here.
         """
         if self.server is not None:
             return True
@@ -337,7 +340,7 @@ class ServerRequest(PolicyRunner):
         return True
 
     def handed_over(self) -> bool:
-        """Whether the request belongs to another worker, and is there now."""
+        """Hand the request to the worker that owns its Call-ID; False if that is this worker."""
         hand_over = self.worker.hand_over
         if hand_over is None:
             return False
@@ -345,7 +348,7 @@ class ServerRequest(PolicyRunner):
         self.dropped = self.elsewhere
         return self.elsewhere
 
-    # -- on its way -----------------------------------------------------------------------------
+    # -- forwarding -----------------------------------------------------------------------------
 
     def forward(
         self,
@@ -354,9 +357,9 @@ class ServerRequest(PolicyRunner):
         silence: float | None,
         ring_on: bool = False,
     ) -> Outcome:
-        """Send the request on: to `targets`, or where it wants to go itself.
+        """Forward the request to `targets` or, with None, along its Route or Request-URI.
 
-        `ring_on`: the others ring on when one of them answers 6xx.
+        With `ring_on`, a 6xx does not cancel the other branches.
         """
         self.take_turn()
         outcome = self.outcome
@@ -397,7 +400,7 @@ class ServerRequest(PolicyRunner):
         return outcome
 
     def fork(self) -> bool:
-        """Make what branches answer to; False where the call is refused that this belongs to."""
+        """Create the request's `Fork`; return False if dialog tracking rejects the request."""
         worker, relay = self.worker, self.relaying
         calls = worker.features.dialogs
         if calls is not None and not self.from_home and not self.is_admitted(calls):
@@ -407,21 +410,22 @@ class ServerRequest(PolicyRunner):
         assert self.server is not None
         context = self.context = new_fork(relay)
         context.begin(self, worker, relay, self.server)
-        # the answers to others change no dialog; that to a BYE does if it has not itself
+        # only the responses to INVITE, UPDATE and BYE change a dialog
         if relay.dialog is not None and (relay.invite or self.method in ("BYE", "UPDATE")):
             context.calls = calls
         return True
 
     def go_on(self) -> bool:
-        """The same for a further relay: what the policy has changed since holds for the call.
+        """Prepare the existing fork for another `relay()`; return False if the call is rejected.
 
-        A redirection that it has heard of is for nobody else. False where the call is refused.
+        The policy's new changes are applied to the dialog, and earlier 3xx responses are no longer
+        forwarded.
         """
         context, relay, calls = self.context, self.relaying, self.worker.features.dialogs
         assert context is not None
-        if not context.open:  # or this one joins the other
+        if not context.open:  # otherwise this relay joins the running one
             self.tried = len(context.branches)
-            context.reason = b""  # why those before have stopped ringing
+            context.reason = b""  # the Reason for cancelling the earlier branches
             for branch in context.branches:
                 if 300 <= branch.status < 400:
                     set_aside(branch)
@@ -434,14 +438,14 @@ class ServerRequest(PolicyRunner):
         return True
 
     def is_admitted(self, calls: DialogObserver) -> bool:
-        """Whether there is room for the call that this belongs to; answers where there is none."""
+        """Pass the request to dialog tracking; reply and return False if that rejects it."""
         status = calls.before_forward(self.relaying)
         if status:
             self.turn_away(status)
         return status == 0
 
     def reply_rewriter(self) -> ReplyRewriter | None:
-        """What responses have to go through on their way up, if anything."""
+        """Return the rewriter for this request's responses, or None if none is needed."""
         worker, relay = self.worker, self.relaying
         if worker.on_reply is None:
             changes = relay.originals or relay.hides_path
@@ -449,9 +453,9 @@ class ServerRequest(PolicyRunner):
         return ReplyRewriter(relay, worker.identity, self.show_reply)
 
     def show_reply(self, reply: Reply) -> bool:
-        """Let the policy's `on_reply` see a response; False where it failed."""
+        """Call the policy's `on_reply` for a response; return False if it raised."""
         handler = self.worker.on_reply
-        if handler is None:  # taken away by a reload
+        if handler is None:  # removed by a reload
             return True
         try:
             handler(self, reply)
@@ -461,7 +465,7 @@ class ServerRequest(PolicyRunner):
         return True
 
     def cancel(self, reason: bytes, now: float) -> None:
-        """A CANCEL came for this INVITE (§9.2, §16.10); `reason` are lines for ours."""
+        """Handle a CANCEL for this INVITE (§9.2, §16.10); `reason` has Reason lines to pass on."""
         self.cancelled = True
         dialog = self.relaying.dialog
         if dialog is not None:
@@ -470,13 +474,13 @@ class ServerRequest(PolicyRunner):
         if context is not None:
             context.cancel(reason, now)
             if context.open == 0 and not context.final_status and not self.answered:
-                self.refuse(487)  # nothing rings, and the policy waits for something else
+                self.refuse(487)  # no branch is open, and the policy awaits something else
                 self.end_fork(context, 487)
         elif not self.answered:
             self.refuse(487)
 
     def ended(self) -> None:
-        """The policy has returned: see that the caller gets an answer."""
+        """Make sure that the request gets a final response after the policy has returned."""
         context = self.context
         self.outcome = None
         if context is None:
@@ -500,19 +504,20 @@ class ServerRequest(PolicyRunner):
             self.pass_on(context)
 
     def end_fork(self, context: Fork, status: int) -> None:
-        """The request has had an answer of ours, or gets none: nobody need ring on."""
+        """Cancel the fork's branches because the request was replied to locally or dropped."""
         if self.relaying.dialog is not None and not self.in_dialog:
-            context.calls = self.worker.features.dialogs  # the record may be younger than the relay
+            # the dialog may have been created after the fork
+            context.calls = self.worker.features.dialogs
         context.end(status, self.worker.now)
 
     def let_go(self) -> None:
-        """Another worker has the request, or its caller has had the answer."""
+        """Abandon the server transaction after the policy run was dispatched elsewhere."""
         if self.server is not None and self.context is None:
             self.dropped = True
             self.worker.layer.abandon(self.server)
 
     def settled(self, context: Fork, now: float) -> None:
-        """The fork has failed: back to the policy if it waits, else upstream."""
+        """Handle a failed fork: resume a waiting policy, else forward the best failure."""
         for feature in self.worker.features.on_fork_failed:
             if feature.on_fork_failed(self, context, now):
                 return
@@ -526,19 +531,20 @@ class ServerRequest(PolicyRunner):
             self.pass_on(context)
 
     def pass_on(self, context: Fork) -> None:
-        """The policy has thought of nothing else: the best failure goes upstream."""
+        """Forward the fork's best failure upstream, and record it in the CDR or history."""
         if not self.in_dialog and self.relaying.dialog is None:
             history.failed(self)
         elif not self.in_dialog:
-            context.calls = self.worker.features.dialogs  # the record may be younger than the relay
+            # the dialog may have been created after the fork
+            context.calls = self.worker.features.dialogs
         context.forward_best(self.worker.now)
 
     def succeeded(self, context: Fork, now: float) -> None:
-        """The fork has a 2xx, which has gone upstream."""
+        """Complete the outcome after the fork has forwarded its first 2xx."""
         self.answered = context.final_status
-        self.context = None  # which holds on to us for what the callee repeats
+        self.context = None  # the fork stays alive for 2xx retransmissions
         if context.calls is None and self.relaying.dialog is not None and not self.in_dialog:
-            # A record that was made while it rang: nothing will tell it when the call is over.
+            # A dialog created while the call was ringing would never see the call end.
             self.relaying.dialog.failed(self.answered)
         for feature in self.worker.features.on_fork_succeeded:
             feature.on_fork_succeeded(self.relaying)
@@ -547,19 +553,20 @@ class ServerRequest(PolicyRunner):
             outcome.end(context.final_status)
 
     def left(self) -> None:
-        """Another node has the call, and runs the policy: here both end."""
+        """Stop the policy and the relay, because another node has taken over the call."""
         self.dropped = self.elsewhere = True
         self.coroutine = self.awaited = self.context = None
         outcome = self.outcome
         if outcome is not None:
             outcome.context = outcome.waiter = None
 
-    # -- answers --------------------------------------------------------------------------------
+    # -- responses ------------------------------------------------------------------------------
 
     def fire(self, timer: int, now: float) -> None:
-        """§17.2.1: an INVITE gets a 100 if nothing else comes within 200 ms, once it has gone on.
+        """Send 100 Trying for an INVITE after 200 ms (§17.2.1), but only once it is forwarded.
 
-        Until then its caller repeats it, and another worker gets it if this one dies (R20).
+        Until then the caller keeps retransmitting, so another worker gets the INVITE if this one
+        crashes (R20).
         """
         server = self.server
         if server is None or server.datagram or self.answered or self.dropped:
@@ -573,20 +580,20 @@ class ServerRequest(PolicyRunner):
             self.answer(100, b"Trying", b"", b"")
 
     def is_here_alone(self) -> bool:
-        """Whether nobody but this worker knows of the request: the policy or a branch waits."""
+        """Return True while no branch is sent or stored, so a crash would lose the request."""
         context = self.context
         if context is not None:
             for branch in context.branches:
-                # who waits for a phone to wake up has left the request where others find it
+                # a branch that waits for a push has stored the request
                 if branch.client is not None or branch.target.sleeper is not None:
                     return False
         return True
 
     def reply_address(self) -> Address:
-        """Where responses go (§18.2.2, RFC 3581 §4): never further than the source's host.
+        """Return the address for responses, always on the source host (§18.2.2, RFC 3581 §4).
 
-        To the port that Via names only if Via is right about the host: some old telephones send
-        from one port and listen on another, but one behind a NAT knows neither.
+        Via's port is used only if Via's host is the source. Some old phones send from one port and
+        listen on another, but a phone behind NAT knows neither public value.
         """
         port = self.message.sent_by_port() or SIP_PORT
         if port == self.source.port or self.message.wants_rport() or self.source.transport:
@@ -596,7 +603,7 @@ class ServerRequest(PolicyRunner):
         return address_of(self.source.host, port)
 
     def answer(self, status: int, reason: bytes, headers: bytes, body: bytes) -> None:
-        """Answer the request; a second final answer is ignored."""
+        """Send a response to the request; a second final response is ignored."""
         if self.answered or self.dropped:
             return
         worker = self.worker
@@ -624,9 +631,9 @@ class ServerRequest(PolicyRunner):
         worker.counters.add(SL_1XX_REPLIES + status // 100 - 1, 1)
 
     def explain(self, status: int, reason: bytes) -> None:
-        """Let call record and history know who has refused: whose no the policy heard last, or it.
+        """Record in the CDR or history which check or policy rejected the request.
 
-        To ask for a password is to refuse nothing.
+        A digest challenge does not count as a rejection.
         """
         context, dialog = self.context, self.relaying.dialog
         if self.cancelled or (not self.refuser and status in CHALLENGES):
@@ -639,7 +646,7 @@ class ServerRequest(PolicyRunner):
             dialog.told = told
 
     def tell_refused(self, reason: bytes) -> None:
-        """Let the operator know who wants what is not for him."""
+        """Log a warning for a request that was rejected with 403."""
         self.worker.log.warning(
             "request refused",
             source=self.source.host,
@@ -649,17 +656,17 @@ class ServerRequest(PolicyRunner):
         )
 
     def refuse(self, status: int, headers: bytes = b"") -> None:
-        """A final answer with the usual phrase."""
+        """Send a final response with the standard reason phrase."""
         self.answer(status, reason_phrase(status), headers, b"")
 
     def turn_away(self, status: int) -> None:
-        """Refuse what there is no room for; after a 503 the caller may try again soon."""
+        """Reject the request for lack of capacity; a 503 gets Retry-After."""
         self.refuser = self.refuser or OVERLOAD
         self.refuse(status, b"Retry-After: 5\r\n" if status == 503 else b"")
 
 
 def lines_missing(headers: bytes) -> bytes:
-    """What a 200 to OPTIONS says of us (RFC 3261 §11.2), but for what the policy says itself."""
+    """Return the capability headers for a 200 to OPTIONS (RFC 3261 §11.2) not in `headers`."""
     if not headers:
         return CAPABILITIES
     given = {line.partition(b":")[0].strip().lower() for line in headers.split(b"\r\n")}
@@ -668,7 +675,7 @@ def lines_missing(headers: bytes) -> bytes:
 
 
 def withhold(relay: Relay, target: Target) -> None:
-    """Take identity headers out of a request within a dialog, if it goes to a stranger."""
+    """Remove a withheld identity from an in-dialog request to an untrusted next hop."""
     if not withholds_identity(relay.message, relay.changes):
         return
     worker = relay.worker

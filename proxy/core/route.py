@@ -1,4 +1,4 @@
-"""Route pre-processing (RFC 3261 §16.4): what of the Route is ours, and may it be used."""
+"""Route preprocessing (RFC 3261 §16.4): removes our Route entries and verifies their cookie."""
 
 from __future__ import annotations
 
@@ -18,9 +18,9 @@ COOKIE_BYTES = 16
 
 
 def prepare_routes(relay: Relay) -> bool:
-    """Undo a strict router's rewriting, then take our own entries off the Route.
+    """Undo a strict router's rewriting, then remove our own entries from the Route.
 
-    True when one of ours carried the cookie of this dialog, or names one that is tracked.
+    Return True if one of them has this dialog's cookie or belongs to a tracked dialog.
     """
     if took_our_own(relay):
         return True
@@ -43,7 +43,7 @@ def prepare_routes(relay: Relay) -> bool:
             cookie_seen = has_cookie(relay, uri)
             did = did or uri.param(b"did")
         if cookie_seen:
-            # of two Record-Routes of ours the second names the side to leave by (RFC 5658)
+            # the second of our two Record-Routes names the outgoing listener (RFC 5658)
             relay.leave_by = identity.side_of(uri, relay.listener)
         if (
             holds(uri.params, b"calle")
@@ -51,7 +51,8 @@ def prepare_routes(relay: Relay) -> bool:
             or holds(uri.params, b"phone=")
         ):
             relay.tokens += b";" + uri.params
-        if holds(relay.tokens, b";phone="):  # of two Paths the second names the phone's side
+        # the second of two Path entries names the phone's listener
+        if holds(relay.tokens, b";phone="):
             relay.leave_by = identity.side_of(uri, relay.listener)
     if cookie_seen and holds(relay.tokens, CALLER_AT):
         relay.find_caller()
@@ -59,7 +60,10 @@ def prepare_routes(relay: Relay) -> bool:
 
 
 def took_our_own(relay: Relay) -> bool:
-    """The usual case, without a parser: one Route, ours to the letter, for this dialog."""
+    """Consume a single Route that is exactly our entry for this dialog, without parsing.
+
+    This is the fast path; return False in any other case.
+    """
     message = relay.message
     index = message.first_of(ROUTE)
     if message.next_of(index) >= 0 or holds(relay.request_uri, b";k="):
@@ -90,14 +94,14 @@ def took_our_own(relay: Relay) -> bool:
 
 
 def is_shown(uri: bytes) -> bool:
-    """Whether a Request-URI most likely is a Contact that we have shown for another."""
+    """Return True if a Request-URI looks like a Contact masked by topology hiding."""
     p = uri
     end = len(uri) - 1
     return end > 4 and p[end - 1] == ord("=") and same_text(uri, end - 4, end, b";th=")
 
 
 def is_own_record_route(identity: Identity, uri: Uri) -> bool:
-    """Whether a Request-URI is one that we put into a Record-Route."""
+    """Return True if a Request-URI is one of our Record-Route URIs."""
     return (
         not uri.user
         and uri.params != b""
@@ -107,7 +111,7 @@ def is_own_record_route(identity: Identity, uri: Uri) -> bool:
 
 
 def has_cookie(relay: Relay, uri: Uri) -> bool:
-    """Whether our Route entry was made for this dialog, seen from either end."""
+    """Return True if our Route URI has a valid cookie for this dialog, in either direction."""
     cookie = uri.param(b"k")
     if cookie is None or len(cookie) != COOKIE_BYTES:
         return False
@@ -119,10 +123,11 @@ def has_cookie(relay: Relay, uri: Uri) -> bool:
 
 
 def is_tracked(relay: Relay, did: bytes) -> bool:
-    """Whether a Route of ours without our cookie belongs to a call in the table of dialogs.
+    """Return True if our Route entry has no valid cookie but belongs to a tracked dialog.
 
-    OpenSIPS has set that up, which knows no cookies, or we did under another secret. Whoever names
-    Call-ID, both tags and the did is part of it; OpenSIPS need not have given it a did.
+    Such a dialog was created by OpenSIPS, which has no cookies, or under another secret. Knowing
+    the Call-ID, both tags and the dialog ID proves membership; a dialog from OpenSIPS may have no
+    ID.
     """
     tracker = relay.worker.dialogs
     if tracker is None:
@@ -136,7 +141,7 @@ def is_tracked(relay: Relay, did: bytes) -> bool:
 
 
 def is_cookie(relay: Relay, data: bytes, at: int, did: bytes) -> bool:
-    """Whether the cookie at `at` was made for this dialog and this did, seen from either end."""
+    """Return True if the cookie at offset `at` is valid for this dialog, in either direction."""
     message = relay.message
     signer = relay.worker.signer
     call_id = message.call_id

@@ -6,12 +6,12 @@ from proxy.core.context cimport WorkerContext
 cdef extern from "Python.h":
     ctypedef struct PyObject:
         pass
-    # 0: it returned, 1: it awaits; without a StopIteration, which would cost more than a policy
+    # 0: returned, 1: awaiting; avoids StopIteration, which costs more than a typical policy
     int PyIter_Send(object, object, PyObject **) except -1
     void Py_XDECREF(PyObject *)
 
 cdef inline object advance(object coroutine, object ended):
-    """Run a coroutine to its next await and give what it awaits; `ended` at its end."""
+    """Run a coroutine to its next await; return the awaited object, or `ended` if it returns."""
     cdef PyObject *given = NULL
     cdef int awaits = PyIter_Send(coroutine, None, &given)
     cdef object result = <object>given if awaits else ended

@@ -20,25 +20,27 @@ from proxy.errors import BadMessage, Dispatched, Refused
 from proxy.limits.bounds import POLICY_TURNS
 from proxy.limits.counters import POLICY_ERRORS
 
-Text = str | bytes  # policies may write a name or value as either
+Text = str | bytes  # policies may pass names and values as either
 
 if not cython.compiled:
 
     def advance(coroutine: Coroutine[Any, Any, Any], ended: Any) -> Any:
-        """Run a coroutine to its next await and give what it awaits; `ended` at its end."""
+        """Run a coroutine to its next await; return the awaited object, or `ended` if it
+        returns.
+        """
         # next() with a default and not send(): a StopIteration would cost more than the policy
         return next(coroutine.__await__(), ended)
 
 
 class Sleep(Pending):
-    """Time that has to pass."""
+    """An awaitable delay."""
 
     def fire(self, timer: int, now: float) -> None:
-        """It has passed."""
+        """End the delay."""
         self.finish(None)
 
 
-ENDED = Pending()  # in the place of what is awaited: the policy has come to its end
+ENDED = Pending()  # returned instead of an awaitable when the policy has finished
 
 
 class PolicyRunner(ForkUser):
@@ -48,7 +50,7 @@ class PolicyRunner(ForkUser):
         self.serve(worker)
 
     def serve(self, worker: WorkerContext) -> None:
-        """What `__init__` of a subclass calls: `super()` is slow, compiled."""
+        """Initialise the state; subclasses call this because `super()` is slow when compiled."""
         self.worker = worker
         self.coroutine: Coroutine[Pending, None, None] | None = None
         self.awaited: Pending | None = None
@@ -56,24 +58,24 @@ class PolicyRunner(ForkUser):
         self.unconfirmed = False  # authorize() was called, and not awaited yet
 
     def cause(self) -> bytes:
-        """What makes this work the one that it is; a repeated request is the same."""
+        """Return a unique ID for this policy run, from which generated requests derive theirs."""
         worker = self.worker
         version = worker.clock.tick(worker.wall_ms)
         return b"%d %d %d" % (worker.registrar.rules.node, worker.counters.at, version)
 
     def stay(self) -> None:
-        """Before something that is not to be done twice: end here if another worker begins anew."""
+        """Ensure that this worker owns the run before a side effect; else raise Dispatched."""
         if not self.can_wait():
             raise Dispatched
 
     def start(self, policy: Callable[[Any], Coroutine[Any, Any, None]]) -> None:
-        """Everything is at hand that the policy may look at."""
+        """Create the policy coroutine and run it to its first await."""
         self.coroutine = policy(self)
         self.step()
 
     def step(self) -> None:
-        """Run the policy on. What it lets go without an `await` is its failure."""
-        if FORGOTTEN:  # by somebody else
+        """Resume the policy; an awaitable that it discards without `await` is a policy error."""
+        if FORGOTTEN:  # left over from another run
             FORGOTTEN.clear()
         self.run_on()
         if FORGOTTEN or (self.unconfirmed and self.coroutine is None):
@@ -81,7 +83,7 @@ class PolicyRunner(ForkUser):
             self.mistaken(self.forgotten())
 
     def run_on(self) -> None:
-        """To the next await of the policy, or to its end."""
+        """Run the policy coroutine to its next await or its end, handling its exceptions."""
         coroutine = self.coroutine
         if coroutine is None:
             return
@@ -110,21 +112,21 @@ class PolicyRunner(ForkUser):
                 self.coroutine = None
 
     def may_await(self, pending: Pending) -> bool:
-        """Whether what the policy awaits will come, and to nobody else."""
+        """Return True if `pending` is going to complete and has no other waiter."""
         return pending.under_way and pending.waiter is None
 
     def can_wait(self) -> bool:
-        """Whether the policy may go on later."""
+        """Return True if the policy may be suspended and resumed later."""
         return True
 
     def resume(self, pending: Pending) -> None:
-        """What the policy has awaited is there."""
+        """Resume the policy if `pending` is what it is waiting for."""
         if pending is self.awaited:
             self.awaited = None
             self.step()
 
     def take_turn(self) -> None:
-        """One thing more that the policy has to wait for; nobody needs many."""
+        """Count one relay, lookup or wait; raise RuntimeError above POLICY_TURNS."""
         self.turns += 1
         if self.turns > POLICY_TURNS:
             raise RuntimeError(f"it has relayed, asked and waited {POLICY_TURNS} times")
@@ -134,35 +136,35 @@ class PolicyRunner(ForkUser):
         return self.wait_for(Sleep(), seconds)
 
     def wait_for(self, pending: Pending, seconds: float) -> Pending:
-        """Take on a question for at most `seconds`; Refused when too many wait."""
+        """Give `pending` a deadline of `seconds`; raise Refused (503) if too many are pending."""
         self.take_turn()
         if not self.worker.pendings.begin(pending, seconds, self.worker.now):
             raise Refused("Too many requests wait", 503, b"Retry-After: 5\r\n")
         return pending
 
     def ended(self) -> None:
-        """The policy has returned."""
+        """Handle the normal return of the policy."""
 
     def let_go(self) -> None:
-        """Nothing more is to be done here."""
+        """Clean up after the policy run was handed to another worker."""
 
     def refused(self, error: BadMessage) -> None:
-        """The policy has met with what is no SIP, or with a bound."""
+        """Handle a BadMessage from the policy: malformed SIP or an exceeded limit."""
         self.mistaken(error)
 
     def mistaken(self, error: BaseException) -> None:
-        """The policy itself is at fault, whatever else it has forgotten: a log line."""
+        """Log an exception in the policy, and clear any record of missing awaits."""
         self.report_mistake(error)
         self.unconfirmed = False
         FORGOTTEN.clear()
 
     def forgotten(self) -> Unawaited:
-        """What the policy goes on without."""
+        """Return the exception that names the calls which the policy has not awaited."""
         names = ["authorize"] if self.unconfirmed else FORGOTTEN
         return Unawaited("nobody has awaited " + ", ".join([f"{name}()" for name in names]))
 
     def report_mistake(self, error: BaseException) -> None:
-        """Count it, and say where it comes from the first time."""
+        """Count a policy error and log it, with a traceback the first time."""
         worker = self.worker
         worker.counters.add(POLICY_ERRORS, 1)
         times, trace = worker.mistakes.note(error)
@@ -177,5 +179,5 @@ class PolicyRunner(ForkUser):
             )
 
     def concerned(self) -> dict[str, object]:
-        """What a line of the log is about."""
+        """Return the context fields for log lines."""
         return {}

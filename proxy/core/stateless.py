@@ -1,8 +1,8 @@
-"""What belongs to no transaction of this worker: it is sent on without state, or nowhere.
+"""Stateless forwarding of messages that match no transaction of this worker.
 
-A worker that took the place of a dead one, or the address of another node, never saw the requests
-that are under way. It knows the branch of a response by its signature, and computes that which the
-INVITE of an ACK or CANCEL had (R4, RFC 3261 §16.11). The ACK to a 2xx has no transaction anywhere.
+After a worker crash or a node failover, the new worker has not seen the requests in progress. It
+recognises a response by its signed branch, and recomputes the INVITE's branch for an ACK or CANCEL
+(R4, RFC 3261 §16.11). The ACK for a 2xx never has a transaction.
 """
 
 from __future__ import annotations
@@ -62,7 +62,7 @@ def _is_delayed(
 
 
 def send_back(worker: WorkerContext, message: Message, source: Address, listener: int) -> None:
-    """A response we keep no state for (§16.7): forwarded when we made its branch (R4)."""
+    """Forward a response without a transaction (§16.7) if its Via branch is ours (R4)."""
     calls = worker.features.dialogs
     pings = worker.nat_pings if message.via_count == 1 else None
     if pings is not None and pings.answered(message.branch, worker.wall_ms):
@@ -98,7 +98,7 @@ def pass_back(
     listener: int,
     message: Message,
 ) -> None:
-    """Send a response to where its request came from."""
+    """Update the dialog and send a verified response upstream statelessly."""
     calls = worker.features.dialogs
     if calls is not None:
         calls.on_stateless_response(message, source, listener)
@@ -112,15 +112,15 @@ def pass_back(
 
 
 def is_wanted(response: Message) -> bool:
-    """RFC 4320 §4: no 1xx but 100, and no 408, for a request other than INVITE."""
+    """Return False for a non-INVITE 408 or 1xx other than 100 (RFC 4320 §4), else True."""
     status = response.status
     return response.cseq_method == "INVITE" or status == 100 or (status >= 200 and status != 408)
 
 
 def is_overtaken(worker: WorkerContext, response: Message) -> bool:
-    """Whether this is the failure of a branch that was given up here, and by no dead worker.
+    """Return True for a failure response on a branch that this worker has abandoned.
 
-    Its request is known then, and has had its final answer or will get that of another branch.
+    The server transaction still exists then, and gets its final response from another branch.
     """
     if response.status < 300:
         return False
@@ -131,14 +131,14 @@ def is_overtaken(worker: WorkerContext, response: Message) -> bool:
 def edits_of(
     worker: WorkerContext, response: Message, source: Address, listener: int
 ) -> tuple[tuple[int, bytes | None], ...]:
-    """What tells the caller where the sender of a stray response is (flow_token.py)."""
+    """Return the edits that give the caller the real address of a responder behind NAT."""
     if response.status >= 300 or response.cseq_method not in ("INVITE", "UPDATE"):
         return ()
     contact = target_of(response)
     reached = reached_at(contact, b"", source)
     if not reached or not contact:
         return ()
-    if not response.has(RECORD_ROUTE):  # within a call, whose Route says where it was before
+    if not response.has(RECORD_ROUTE):  # in-dialog: the route set still has the old address
         if worker.features.dialogs is not None:
             return ()
         return ((response.first_of(CONTACT), contact_at(contact, reached)),)
@@ -150,16 +150,17 @@ def edits_of(
 
 
 def ack_passed_on(worker: WorkerContext, ack: Message, source: Address, listener: int) -> bool:
-    """Send the ACK of an ordinary call on, along our own Route; False where more has to be known.
+    """Forward the ACK of an ordinary call along our Route (fast path); False otherwise.
 
-    No policy decides about it, so no Request is made. What has lost its Route, or comes by for a
-    second time, is left to `send_ack` with nothing changed.
+    No policy runs, so no `Request` is created. An ACK without our Route, or one that has passed a
+    proxy before, is left unchanged for `send_ack`.
     """
     if ack.via_count > 1 or ack.max_forwards == 0 or ack.has(MAX_BREADTH):
         return False
     if ack.body_end > ack.body_start and worker.features.delay_stateless:
         return False
-    if not ack.to_tag or len(ack.to_tag) == OWN_TAG_BYTES:  # perhaps of an answer of ours
+    # may be for a locally generated response
+    if not ack.to_tag or len(ack.to_tag) == OWN_TAG_BYTES:
         return False
     hidden = None
     if not ack.has(ROUTE):
@@ -195,12 +196,12 @@ def ack_passed_on(worker: WorkerContext, ack: Message, source: Address, listener
 
 
 def send_ack(request: ProxyRequest, renames: bool) -> None:
-    """An ACK without a transaction (§16.11): to a 2xx along its Route, or after a death."""
+    """Handle an ACK without a transaction (§16.11): for a 2xx, or after a worker crash."""
     worker = request.worker
     request.uncover()
     tag = request.message.to_tag
     if len(tag) == OWN_TAG_BYTES and tag == worker.signer.own_tag(request.message):
-        worker.counters.add(SL_RECEIVED_ACKS, 1)  # to our own stateless refusal
+        worker.counters.add(SL_RECEIVED_ACKS, 1)  # for our own stateless rejection
         return
     go_on = partial(pass_seen, request, renames)
     if not _is_delayed(worker, request.message, go_on, None):
@@ -208,21 +209,21 @@ def send_ack(request: ProxyRequest, renames: bool) -> None:
 
 
 def pass_seen(request: ProxyRequest, renames: bool, ack: Message) -> None:
-    """An ACK with a description, as a media engine has left it."""
+    """Forward an ACK whose SDP the media relay has rewritten."""
     seen = request_from(request.worker, ack, request.source, request.listener)
     seen.relaying.hiding = request.relaying.hiding
     pass_ack(seen, renames)
 
 
 def pass_ack(request: ProxyRequest, renames: bool) -> None:
-    """Send it on, and let its call hear of it."""
+    """Forward an ACK statelessly and record it in its dialog."""
     calls = request.worker.features.dialogs
     if send_on(request, renames) and calls is not None:
         calls.on_ack_sent(request.relaying)
 
 
 def send_on(request: ProxyRequest, renames: bool) -> bool:
-    """Forward an ACK or CANCEL without state; False when it has nowhere to go."""
+    """Forward an ACK or CANCEL statelessly; return False if it has no destination."""
     if request.message.has(ROUTE) or request.in_dialog:
         request.prepare()
         if not request.own_route and len(request.relaying.routes()) > 0:
@@ -237,9 +238,9 @@ def send_on(request: ProxyRequest, renames: bool) -> bool:
     ):
         return False
     targets = targets_of(request)
-    if renames and not request.own_route:  # nobody knows any more what was shown
+    if renames and not request.own_route:  # the From that the callee saw is no longer known
         request.relaying.hide_caller()
-    # RFC 5393 §5.3: one ACK to phones that are registered at each other must not become many
+    # RFC 5393 §5.3: bindings that point at each other must not multiply an ACK
     breadth = request.relaying.breadth() // len(targets) if targets else 0
     if breadth < 1 or not request.passes():
         request.worker.counters.add(DROP_REQUESTS, 1)
@@ -250,9 +251,10 @@ def send_on(request: ProxyRequest, renames: bool) -> bool:
 
 
 def targets_of(request: ProxyRequest) -> list[Target]:
-    """Where an ACK or CANCEL without a transaction may go: where its INVITE went.
+    """Return the targets of a stateless ACK or CANCEL: those that its INVITE would have.
 
-    Along its dialog's Route, to our phones, or to the world for one of our phones.
+    It may follow its dialog's Route, go to local bindings, or leave the domain if a registered
+    phone sent it.
     """
     if request.own_route:
         return [target_within(request.relaying)]
@@ -267,7 +269,7 @@ def targets_of(request: ProxyRequest) -> list[Target]:
 
 
 def is_from_phone(request: ProxyRequest) -> bool:
-    """Whether a request comes from where the caller it names has registered from."""
+    """Return True if a request comes from a host at which its From user is registered."""
     worker, host = request.worker, request.source.host
     caller = parse_uri(request.message.from_addr.uri)
     phones = worker.registrar.phones_of(caller, "INVITE", worker.wall)
@@ -279,7 +281,7 @@ def is_from_phone(request: ProxyRequest) -> bool:
 
 
 def send_to(request: ProxyRequest, target: Target, breadth: int) -> None:
-    """Forward to one target; a host name is resolved first."""
+    """Forward an ACK or CANCEL to one target, resolving a host name first."""
     try:
         address = request.relaying.find(target, Straggler(request, target, breadth))
     except LocateError:
@@ -290,7 +292,7 @@ def send_to(request: ProxyRequest, target: Target, breadth: int) -> None:
 
 
 def send_at(request: ProxyRequest, target: Target, address: Address, breadth: int) -> None:
-    """§16.11, with the branch that the INVITE of this ACK or CANCEL had."""
+    """Send an ACK or CANCEL to an address statelessly, with its INVITE's branch (§16.11)."""
     worker = request.worker
     relay = request.relaying
     listener = relay.way_out(target, address)
@@ -305,7 +307,7 @@ def send_at(request: ProxyRequest, target: Target, address: Address, breadth: in
 
 
 class Straggler:
-    """An ACK or CANCEL that waits until the host name of its target is resolved."""
+    """An ACK or CANCEL that is waiting for the DNS lookup of its target."""
 
     def __init__(self, request: ProxyRequest, target: Target, breadth: int) -> None:
         self.request = request
@@ -313,6 +315,6 @@ class Straggler:
         self.breadth = breadth
 
     def located(self, located: Located) -> None:
-        """Send to the first address found."""
+        """Send the request to the first resolved address, if any."""
         if located.targets:
             send_at(self.request, self.target, located.targets[0], self.breadth)

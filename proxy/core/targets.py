@@ -1,8 +1,8 @@
-"""Where a request goes whose Request-URI is the Contact of a phone, and not its address-of-record.
+"""Routing of requests whose Request-URI is a phone's Contact instead of an AoR.
 
-Within a call each has that of the other side. From outside a transfer with consultation calls it:
-Refer-To names the Contact of whom the caller has talked to (RFC 5589 §7). Behind a NAT the phone is
-elsewhere, and a browser has no address at all: Replaces names a call that knows where it is.
+This applies to in-dialog requests, and to the INVITE of an attended transfer, whose Refer-To names
+the transfer target's Contact (RFC 5589 §7). The Contact of a phone behind NAT or of a WebSocket
+client is not routable, so the real address is taken from the dialog that Replaces names.
 """
 
 from __future__ import annotations
@@ -31,11 +31,11 @@ from proxy.sip.uri import aor_key, parse_uri, uri_with
 
 
 def target_within(relay: Relay) -> Target:
-    """Where a request goes that the policy sends along its way: to its Request-URI (§16.5).
+    """Return the target of a request that is forwarded to its Request-URI (§16.5).
 
-    When that is the Contact of one behind a NAT, next to us, to where that is reached: a tracked
-    dialog has seen it last, else our Route says it (flow_token.py). A call that passes twice, by
-    way of another registrar, has one dialog, but a Route for each time.
+    If the Request-URI is the Contact of a directly connected phone behind NAT, the real address
+    comes from the tracked dialog, else from the flow token in our Route. A call that spirals
+    through another registrar has one dialog, but one Route per pass.
     """
     if not relay.routes() and not relay.message.to_tag:
         if relay.tokens:
@@ -64,13 +64,13 @@ def target_within(relay: Relay) -> Target:
 
 
 def follow_phone(relay: Relay, target: Target) -> None:
-    """Reach a phone whose connection has ended by the one it has now."""
+    """If the target's connection has closed, switch to the phone's current connection."""
     if not is_reachable(relay.worker, target):
         find_again(relay.worker, user_asked(relay), target)
 
 
 def user_asked(relay: Relay) -> bytes:
-    """Whom a request is for: within a call that was transferred its To names who has left."""
+    """Return the AoR that a request is for. After a transfer, To still names the old party."""
     dialog = relay.dialog
     if dialog is None or not relay.message.to_tag or not is_joint(dialog.payload):
         return relay.message.to_addr.uri
@@ -78,7 +78,7 @@ def user_asked(relay: Relay) -> bytes:
 
 
 def name_there(relay: Relay) -> bytes:
-    """The name by which the other side knows us, if our Route has one for it."""
+    """Return the host name by which the other party knows this server, from our Route."""
     routes = relay.message.values(ROUTE)[: relay.drop_routes]
     uri = parse_uri(parse_name_addr(routes[-1]).uri) if routes else None
     names: dict[tuple[bytes, int], bytes] = relay.worker.identity.names
@@ -86,7 +86,7 @@ def name_there(relay: Relay) -> bytes:
 
 
 def target_called(worker: WorkerContext, request: Message, request_uri: bytes) -> Target:
-    """Where a request outside a dialog goes that is for none of our domains."""
+    """Return the target of an out-of-dialog request that is not for a local domain."""
     if request.has(REPLACES):
         target = side_replaced(worker, request.header(REPLACES) or b"", request_uri)
         if target is not None:
@@ -105,14 +105,14 @@ def target_called(worker: WorkerContext, request: Message, request_uri: bytes) -
 
 
 def target_reached(contact: bytes, reached: bytes, socket: bytes) -> Target:
-    """A phone that has not registered, the way back by which it has called."""
+    """Build a target for an unregistered phone from the source and socket of its call."""
     target = target_for(contact, b"", socket)
     target.received = reached
     return target
 
 
 def side_replaced(worker: WorkerContext, replaces: bytes, request_uri: bytes) -> Target | None:
-    """The telephone whose call is to be replaced, if the table knows it at this Contact."""
+    """Return the target for a Contact in the dialog that Replaces names, or None."""
     tracker = worker.dialogs
     if tracker is None:
         return None
@@ -142,9 +142,9 @@ def side_replaced(worker: WorkerContext, replaces: bytes, request_uri: bytes) ->
 def ways_to(
     worker: WorkerContext, request: Any, called: bytes, phones: list[Target]
 ) -> list[Target]:
-    """How these phones are reached now: by their home, where that is another, or from here.
+    """Return the reachable targets for these bindings, via their home nodes where needed.
 
-    Who is called by a sips: URI only where nobody reads along.
+    For a sips: URI only bindings with TLS are used.
     """
     if is_sips(called):
         phones = [phone for phone in phones if is_private(phone)]
@@ -157,7 +157,7 @@ def ways_to(
 
 
 def is_private(phone: Target) -> bool:
-    """Whether a phone is reached by TLS: by its own connection, or at its Contact."""
+    """Return True if a phone is reached over TLS, by its own connection or at its Contact."""
     return is_tls(phone.received) or (is_sips(phone.uri) and not phone.received)
 
 

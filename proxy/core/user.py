@@ -4,7 +4,7 @@ from __future__ import annotations
 
 
 class User:
-    """Somebody who has shown that they know a password."""
+    """A user who has passed digest authentication."""
 
     __slots__ = ("domain", "name", "realm")
 

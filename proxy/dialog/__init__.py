@@ -1,1 +1,1 @@
-"""Dialogs (RFC 3261 §12) that pass through us: their states, their record, who is in a profile."""
+"""Tracking of proxied dialogs (RFC 3261 §12): state machine, record format and profiles."""

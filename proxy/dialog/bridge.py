@@ -1,10 +1,10 @@
-"""What a call's record says of its ends: which is open, for somebody has been moved or has left.
+"""Bridge, transfer and parking state stored in a dialog record.
 
-A call has two ends, that of the caller and that of a callee. Where nobody is at an end any more,
-the open end of another call can take its place: both calls are joined, and whatever one side says
-goes to the other side of the other call (proxy/features/b2bua).
+A call has two ends, the caller's and a callee's. An end is *vacant* once its party has left or been
+transferred away. Two calls that each have a vacant end can be bridged: messages from the remaining
+party of one call then go to the remaining party of the other.
 
-Everything here changes a record and nothing else; who commits it stands in dialog.py.
+These functions only modify a record; `Dialog` commits it.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ CALLEE: Final = b"callee"
 
 
 class End(NamedTuple):
-    """One end of a call: the caller's or the callee's, in the dialog with a callee's tag."""
+    """Reference to the caller's or the callee's end of the dialog with callee tag `tag`."""
 
     key: bytes
     did: bytes
@@ -33,16 +33,16 @@ class End(NamedTuple):
 
     @property
     def other(self) -> End:
-        """The other end of the same dialog."""
+        """The other party's end of the same dialog."""
         return self._replace(is_caller=not self.is_caller)
 
 
 @dataclass(slots=True)
 class Kept:
-    """What stands in a later field of a record as a list of names and values."""
+    """Base class for state stored as name/value pairs in a dialog record's extension field."""
 
     def encode(self) -> bytes:
-        """It as the record keeps it; what is empty is left out."""
+        """Serialize the fields as name/value pairs, omitting empty ones."""
         found = []
         for each in fields(self):
             value = getattr(self, each.name)
@@ -53,7 +53,7 @@ class Kept:
 
     @classmethod
     def decode(cls, data: bytes) -> Self:
-        """The reverse. What later versions have added is passed over."""
+        """Parse serialized name/value pairs, ignoring fields added by later versions."""
         kinds = {each.name: each.type for each in fields(cls)}
         found: dict[str, Any] = {}
         for key, value in pairs(data):
@@ -65,20 +65,20 @@ class Kept:
 
 @dataclass(slots=True)
 class Joint(Kept):
-    """The open end of a call, and the open end of another that stands in its place."""
+    """A call's vacant end, and the vacant end of the call that is bridged to it."""
 
-    tag: bytes = b""  # of the callee of the dialog whose end is open
-    is_caller: int = 0  # whose end that is
-    key: bytes = b""  # the other call; empty: there is none, or not yet
+    tag: bytes = b""  # callee tag of the dialog with the vacant end
+    is_caller: int = 0  # 1 if the caller's end is the vacant one
+    key: bytes = b""  # key of the bridged call; empty if there is none yet
     did: bytes = b""
     other_tag: bytes = b""
     other_is_caller: int = 0
-    call: bytes = b""  # the other one's `whole_did`
-    asked_in: bytes = b""  # the key of the call in whose plan this one stands
+    call: bytes = b""  # `DialogRecord.whole_did` of the bridged call
+    asked_in: bytes = b""  # key of the call whose transfer involves this call
 
     @property
     def partner(self) -> End | None:
-        """The open end of the other call."""
+        """The vacant end of the bridged call, or None if no call is bridged."""
         if not self.key:
             return None
         return End(self.key, self.did, self.other_tag, bool(self.other_is_caller))
@@ -86,146 +86,146 @@ class Joint(Kept):
 
 @dataclass(slots=True)
 class Plan(Kept):
-    """A transfer that is under way, in the record of the call in which it was asked for."""
+    """State of a transfer in progress, stored in the call in which it was requested."""
 
     step: bytes = b""
-    refer: bytes = b""  # the REFER as it came, or what stands for it if a command wants this,
-    source: bytes = b""  # from where: a sockaddr
+    refer: bytes = b""  # the REFER as received, or a synthetic one for a control command
+    source: bytes = b""  # source of the REFER, as a sockaddr
     listener: int = 0
-    number: int = 0  # its CSeq
-    tag: bytes = b""  # of the callee of its dialog
-    is_caller: int = 0  # whether the caller has sent it
-    user: bytes = b""  # at whose expense: name, realm and domain, with zero bytes between
-    cancels: int = 0  # the new call ends when who has asked for it hangs up
-    left: int = 0  # who has asked for it has hung up
-    hung_up: int = 0  # the call ends, but that BYE has yet to be answered
-    silent: int = 0  # nobody wants to hear how it goes (RFC 4488)
-    brief: int = 0  # but for the end
-    dismisses: int = 0  # who has asked for it gets a BYE at once
-    outcome: bytes = b""  # why it has failed
-    told: bytes = b""  # what was said last of how it goes: status and reason
-    told_as: int = 0  # the CSeq of that NOTIFY
-    offered: bytes = b""  # what the new party was told of who is moved, in an offer (offering.py)
-    said: bytes = b""  # what who is moved says instead, in a re-INVITE to the new party
-    agreed_as: int = 0  # with this CSeq
-    asks: int = 0  # who is moved is asked for an offer
-    target: bytes = b""  # who is called,
-    replaces: bytes = b""  # and in place of which call of his
-    new: bytes = b""  # the key of the new call
-    callee: bytes = b""  # the tag of who has answered it
-    is_known: int = 0  # there was that call before: who transfers has asked its other side
-    open_callee: int = 0  # who transfers was called in it
-    offer: bytes = b""  # what that side offers, or has answered to an offer
-    acked_as: int = 0  # the CSeq of his ACK
-    moved_as: int = 0  # the CSeq of the re-INVITE to who is moved
-    answer: bytes = b""  # what that side has said to it: the body of the ACK
-    tries: int = 0  # how often it has been begun without a REFER from outside
-    command: bytes = b""  # that wants it; nobody in the call has asked for it, then
-    then: bytes = b""  # the plan that follows, if two are to be connected who are in no call
-    held: bytes = b""  # what who is moved got as an answer until then, in an ACK
-    held_as: int = 0  # with this CSeq; without it his offer is open
-    music: bytes = b""  # a URI: where who is moved waits (interlude.py),
-    waits: bytes = b""  # and the key of his call there
-    brought_as: int = 0  # the CSeq of the re-INVITE that has brought him there,
-    asked_as: int = 0  # of that to who gets him back,
-    returned_as: int = 0  # and of the one by which he is given back
-    held_off_as: int = 0  # and of that which puts the former on hold meanwhile
-    brought: bytes = b""  # the offer by which who is moved has been brought where he waits
-    renewed_as: int = 0  # the CSeq of a re-INVITE that refreshes his session (renewal.py)
+    number: int = 0  # CSeq of the REFER
+    tag: bytes = b""  # callee tag of the REFER's dialog
+    is_caller: int = 0  # 1 if the caller sent the REFER
+    user: bytes = b""  # the billed user: name, realm and domain, separated by zero bytes
+    cancels: int = 0  # cancel the new call if the transferor hangs up
+    left: int = 0  # the transferor has hung up
+    hung_up: int = 0  # the call is ending, but the BYE has no response yet
+    silent: int = 0  # send no NOTIFY (RFC 4488)
+    brief: int = 0  # send only the final NOTIFY
+    dismisses: int = 0  # send BYE to the transferor at once
+    outcome: bytes = b""  # why the transfer failed
+    told: bytes = b""  # status code and reason phrase in the last NOTIFY
+    told_as: int = 0  # CSeq of that NOTIFY
+    offered: bytes = b""  # the transferee's SDP as offered to the transfer target
+    said: bytes = b""  # the transferee's changed SDP, sent to the target in a re-INVITE
+    agreed_as: int = 0  # CSeq of that re-INVITE
+    asks: int = 0  # ask the transferee for an SDP offer
+    target: bytes = b""  # the transfer target
+    replaces: bytes = b""  # the target's dialog to replace (Replaces)
+    new: bytes = b""  # key of the call to the target
+    callee: bytes = b""  # callee tag in the call to the target
+    is_known: int = 0  # attended transfer: the call to the target already existed
+    open_callee: int = 0  # the transferor was the callee of that call
+    offer: bytes = b""  # the target's SDP offer or answer
+    acked_as: int = 0  # CSeq of the ACK to the target
+    moved_as: int = 0  # CSeq of the re-INVITE to the transferee
+    answer: bytes = b""  # the transferee's SDP answer, which is the body of the ACK
+    tries: int = 0  # number of times started without an external REFER
+    command: bytes = b""  # the control command that requested the transfer, if no party did
+    then: bytes = b""  # the follow-up transfer, when connecting two parties that are in no call
+    held: bytes = b""  # interim SDP answer sent to the transferee in an ACK
+    held_as: int = 0  # CSeq of that ACK; 0 while the transferee's offer is unanswered
+    music: bytes = b""  # URI of the music on hold source for the transferee
+    waits: bytes = b""  # key of the transferee's music on hold call
+    brought_as: int = 0  # CSeq of the re-INVITE that connected the transferee to the music
+    asked_as: int = 0  # CSeq of the re-INVITE to the transferor who gets the transferee back
+    returned_as: int = 0  # CSeq of the re-INVITE that returns the transferee
+    held_off_as: int = 0  # CSeq of the re-INVITE that puts the transferor on hold meanwhile
+    brought: bytes = b""  # the SDP offer that connected the transferee to the music
+    renewed_as: int = 0  # CSeq of a re-INVITE that refreshes the transferee's session
 
     @property
     def newcomer(self) -> End:
-        """The new party, in its call."""
+        """The transfer target's end of its call."""
         return End(self.new, b"", self.callee, bool(self.open_callee))
 
     @property
     def has_both(self) -> bool:
-        """Whether both who have talked until now are still there."""
+        """True if neither the transferor nor the transferee has hung up."""
         return not self.left and not self.hung_up
 
     def has_new_caller(self, key: bytes) -> bool:
-        """Whether the caller of a consultation `key` has been replaced, and only has to leave."""
+        """Return True if the caller of consultation call `key` is replaced and need only leave."""
         return self.step == JOINED and self.new == key and bool(self.is_caller)
 
     def leaver(self, key: bytes) -> End:
-        """Who has asked for it, in the call `key` which has the plan."""
+        """Return the transferor's end of call `key`, the call that stores this transfer."""
         return End(key, b"", self.tag, bool(self.is_caller))
 
 
 @dataclass(slots=True)
 class Parked(Kept):
-    """The caller waits (routing/joints/parking.py), and the callee is this server or plays to him.
+    """State of a caller whose callee is this server or a music on hold source.
 
-    Either for somebody who fetches him, or for who is at a place, whom he fetches.
+    The caller is either parked and waiting to be retrieved, or is retrieving a parked call.
     """
 
-    tag: bytes = b""  # ours; empty: the callee is somebody else
-    place: bytes = b""  # user@domain
-    seconds: int = 0  # how long he waits there at a time
+    tag: bytes = b""  # our To tag; empty if another UA is the callee
+    place: bytes = b""  # the parking slot, as user@domain
+    seconds: int = 0  # time until each recall
     until: int = 0
-    back_to: bytes = b""  # a URI: who is called then
-    wanted: bytes = b""  # the key of the call whose caller he fetches
-    offer: bytes = b""  # what he offers, if he has been told where that one is,
-    told: bytes = b""  # and how
+    back_to: bytes = b""  # URI to call on recall
+    wanted: bytes = b""  # key of the parked call that this caller retrieves
+    offer: bytes = b""  # the caller's SDP offer, if it has already been sent an answer
+    told: bytes = b""  # the SDP answer sent to the caller
 
 
-# The steps of a plan, in their order. OFFERING is that of the call whose side is asked.
+# Transfer steps, in order. `OFFERING` is the step of the call whose party is asked for an offer.
 OFFERING: Final = b"offering"
-STARTING: Final = b"starting"  # who is to be moved has yet to be called
+STARTING: Final = b"starting"  # the transferee has yet to be called
 CALLING: Final = b"calling"
-ASKING: Final = b"asking"  # an offer of who has been asked before
+ASKING: Final = b"asking"  # waiting for the offer of an already consulted target
 MOVING: Final = b"moving"
-AGREEING: Final = b"agreeing"  # the new party hears what who is moved has said instead
-JOINING: Final = b"joining"  # both have said yes; their records are being changed
+AGREEING: Final = b"agreeing"  # the target is sent the transferee's changed SDP
+JOINING: Final = b"joining"  # both have accepted; the records are being updated
 JOINED: Final = b"joined"
 FAILED: Final = b"failed"
 
 
 def is_joint(payload: bytes) -> bool:
-    """Whether there is more to know of the ends of a call."""
+    """Return True if an encoded record has bridge, transfer or parking state."""
     return get_u32(payload, AT_FLAGS) & JOINT != 0
 
 
 def later_field(payload: bytes, name: bytes) -> bytes:
-    """A later field of a record that is not taken apart."""
+    """Return an extension field of an encoded dialog record, or empty bytes."""
     return dict(pairs(string(payload, LATER))).get(name, b"")
 
 
 def joint_in(payload: bytes) -> Joint | None:
-    """The open end of a call; None: somebody is at both."""
+    """Return the bridge state of an encoded record, or None if neither end is vacant."""
     found = later_field(payload, b"joined")
     return Joint.decode(found) if found else None
 
 
 def plan_in(payload: bytes) -> Plan | None:
-    """The transfer that is under way."""
+    """Return the transfer in progress in an encoded record, or None."""
     found = later_field(payload, b"plan")
     return Plan.decode(found) if found else None
 
 
 def parked_in(payload: bytes) -> Parked | None:
-    """What the caller waits for whose callee we are; None: there is somebody else."""
+    """Return the parking state of an encoded record, or None if it has none."""
     found = later_field(payload, b"parked")
     return Parked.decode(found) if found else None
 
 
 def is_own_leg(record: DialogRecord, leg: Leg) -> bool:
-    """Whether we are a callee ourselves."""
+    """Return True if this server itself is the callee of `leg`."""
     return bool(record.parked) and Parked.decode(record.parked).tag == leg.tag
 
 
 def open_end(record: DialogRecord) -> bool | None:
-    """Whether it is the caller's end that nobody is at; None: somebody is at both."""
+    """Return True if the caller's end is vacant, False if the callee's, None if neither."""
     return bool(Joint.decode(record.joined).is_caller) if record.joined else None
 
 
 def is_there(record: DialogRecord, to_caller: bool) -> bool:
-    """Whether anybody is at an end of a call."""
+    """Return True if the caller (`to_caller`) or else the callee is still in the call."""
     return open_end(record) is not to_caller
 
 
 def keep_plan(record: DialogRecord, plan: Plan | None) -> None:
-    """Note how far a transfer has come; None: it is over."""
+    """Store the transfer state in a record; None clears it."""
     record.plan = b"" if plan is None else plan.encode()
     mark(record)
 
@@ -237,9 +237,9 @@ def leave_open(
     call: bytes = b"",
     asked_in: bytes = b"",
 ) -> None:
-    """Nobody is at this end any more; that of another call is in its place, if there is one.
+    """Mark one end of a call as vacant and bridge it to `partner`, if given.
 
-    `call` is that one as call records name it, or who was there last.
+    `call` is the CDR ID of the partner call, or of the call that was bridged last.
     """
     joint = Joint(end.tag, int(end.is_caller), call=call, asked_in=asked_in)
     if partner is not None:
@@ -250,20 +250,20 @@ def leave_open(
 
 
 def mark(record: DialogRecord) -> None:
-    """Let the flag say whether there is a plan or an open end, or we are at one ourselves."""
+    """Set the `JOINT` flag if the record has bridge, transfer or parking state, else clear it."""
     record.flags &= ~JOINT
     if record.joined or record.plan or record.parked:
         record.flags |= JOINT
 
 
 def confirm(leg: Leg, record: DialogRecord) -> None:
-    """The ACK of a callee goes out."""
+    """Mark a callee leg and its dialog as confirmed when the ACK is sent."""
     leg.state = DialogState.CONFIRMED
     record.state = DialogState.CONFIRMED
 
 
 def names_shown(record: DialogRecord, callee: Leg, to_caller: bool) -> tuple[bytes, bytes]:
-    """From and To of a request to one side, as it has seen them before."""
+    """Return the From and To values for a request to one party, as that party knows them."""
     if to_caller:
         return shown(record.to_uri, callee.tag), shown(record.from_uri, record.caller.tag)
     caller = record.mangled_from_uri or record.from_uri
@@ -273,20 +273,20 @@ def names_shown(record: DialogRecord, callee: Leg, to_caller: bool) -> tuple[byt
 
 
 def shown(uri: bytes, tag: bytes) -> bytes:
-    """A URI with its tag."""
+    """Format a URI and a tag as a From or To header value."""
     return b"<%b>;tag=%b" % (uri, tag)
 
 
-# -- numbers --------------------------------------------------------------------------------------
+# -- CSeq numbers ---------------------------------------------------------------------------------
 
 
 def heard(leg: Leg, from_caller: bool) -> int:
-    """The last CSeq that a side has sent, as it came."""
+    """Return the last CSeq received from the caller or the callee, before any shift."""
     return leg.caller_cseq if from_caller else leg.cseq
 
 
 def last_sent(leg: Leg, to_caller: bool) -> int:
-    """The highest CSeq that a side has seen, from the other one or from us in its name."""
+    """Return the highest CSeq sent to one party, whether forwarded or locally generated."""
     last, generated, since = leg.caller_cseq, leg.generated, leg.since
     if to_caller:
         last, generated, since = leg.cseq, leg.caller_generated, leg.caller_since
@@ -294,9 +294,10 @@ def last_sent(leg: Leg, to_caller: bool) -> int:
 
 
 def count_from(leg: Leg, to_caller: bool, last: int, since: int) -> None:
-    """From here on another one speaks to this side, who has counted up to `since` so far.
+    """Rebase the CSeq shift towards one party for a new peer whose last CSeq is `since`.
 
-    A number may leave others out, but never be shifted down: the record has no room for a sign.
+    `last` is the highest CSeq that the party has seen. Numbers may be skipped but never shifted
+    down, because the record stores the shift unsigned.
     """
     last = max(last, since)
     if to_caller:

@@ -1,4 +1,7 @@
-"""The call detail record of a dialog: what a line of the CDR file says (docs/dialogs.md)."""
+"""Call detail records (CDRs): builds one line of the CDR file from a dialog record.
+
+The fields are described in docs/dialogs.md.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +19,7 @@ from proxy.dialog.states import EndReason
 Detail = dict[str, object]
 
 HUNG_UP = {
-    EndReason.DOWNSTREAM_BYE: "caller",  # OpenSIPS names the way that the BYE takes
+    EndReason.DOWNSTREAM_BYE: "caller",  # OpenSIPS names the direction in which the BYE travels
     EndReason.UPSTREAM_BYE: "callee",
     EndReason.CANCELLED: "caller",
     EndReason.FAILED: "callee",
@@ -25,7 +28,7 @@ SUCCESS = 200
 
 
 def call_detail(record: DialogRecord, variables: Iterable[bytes] = ()) -> Detail:
-    """The record of one call; `variables` are the names of those that go into it."""
+    """Return the CDR of a call; `variables` names the dialog variables to include."""
     leg = answering(record)
     answered_ms, ended_ms = record.answered_ms, record.ended_ms
     detail: Detail = {
@@ -63,7 +66,7 @@ def call_detail(record: DialogRecord, variables: Iterable[bytes] = ()) -> Detail
         },
     }
     if record.heard:
-        with suppress(orjson.JSONDecodeError):  # another node may have said anything
+        with suppress(orjson.JSONDecodeError):  # a record from another node may hold invalid JSON
             detail["media"] = orjson.loads(record.heard)
     others = [other for other in record.callees if other.answered_ms and other is not leg]
     if others:
@@ -78,7 +81,7 @@ def billed_to(record: DialogRecord) -> bytes:
 
 
 def hung_up(record: DialogRecord) -> str:
-    """Which side has ended the call, or refused it; "proxy": neither."""
+    """Return which party ended or rejected the call: "caller", "callee" or "proxy"."""
     reason = EndReason(record.end_reason)
     if reason is EndReason.FAILED and record.refuser and not record.refuser.startswith(CALLEES):
         return "proxy"
@@ -86,7 +89,7 @@ def hung_up(record: DialogRecord) -> str:
 
 
 def answering(record: DialogRecord) -> Leg:
-    """The callee that the call was with: who answered first, else who was last heard of."""
+    """Return the callee leg for the CDR: the first that answered, else the last one added."""
     answered = [leg for leg in record.callees if leg.answered_ms]
     if answered:
         return min(answered, key=lambda leg: leg.answered_ms)
@@ -94,7 +97,7 @@ def answering(record: DialogRecord) -> Leg:
 
 
 def _fork(leg: Leg) -> Detail:
-    """Another callee that answered as well."""
+    """Return the CDR entry for an additional forked callee that also answered."""
     return {
         "callee_tag": shown(leg.tag),
         "destination": shown(leg.destination),
@@ -108,10 +111,10 @@ def _between(first_ms: int, last_ms: int) -> float:
 
 
 def seconds(milliseconds: int) -> float:
-    """Seconds since 1970."""
+    """Convert a Unix time in milliseconds to seconds."""
     return milliseconds / 1000
 
 
 def shown(text: bytes) -> str:
-    """Bytes of a message as JSON can hold them."""
+    """Decode bytes from a SIP message for JSON output, escaping invalid UTF-8."""
     return text.decode("utf-8", "backslashreplace")

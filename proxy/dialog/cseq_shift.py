@@ -1,14 +1,14 @@
-"""The CSeq numbers of a dialog into which we put requests of our own (RFC 3261 §12.2.1.1).
+"""CSeq renumbering in dialogs into which the proxy inserts requests (RFC 3261 §12.2.1.1).
 
-A request that we make takes the number after the last one that its side has sent, so whatever that
-side sends later goes on with a higher number than it has, and what is answered comes back with the
-number it had. How far numbers are shifted follows from three in the record, for each direction:
+A locally generated request takes the CSeq after the last one sent in that direction. Later requests
+from that party are therefore forwarded with a higher CSeq, and their responses get the original
+back. Three values per direction define the shift:
 
-    generated   the number of the request that we made last
-    since       the last number of that side when we did
-    before      how far numbers up to `since` are shifted: its ACK may still come
+- `Leg.generated`: the CSeq of the last locally generated request.
+- `Leg.since`: the party's last CSeq at that time.
+- `Leg.before`: the shift for CSeqs up to that one, whose ACK may still arrive.
 
-so that any worker shifts the same request the same way, and again the same when it is repeated.
+Every worker thus shifts a request, and its retransmissions, by the same amount.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ if not cython.compiled:
 
 
 def sent_as(payload: bytes, leg: int, to_caller: bool, number: int) -> int:
-    """The number under which a request that came with `number` goes on."""
+    """Return the CSeq with which to forward a request that was received with CSeq `number`."""
     generated = get_u32(payload, leg + (LEG_CALLER_GENERATED if to_caller else LEG_GENERATED))
     if generated == 0:
         return number
@@ -42,7 +42,7 @@ def sent_as(payload: bytes, leg: int, to_caller: bool, number: int) -> int:
 
 
 def came_as(payload: bytes, leg: int, to_caller: bool, number: int) -> int:
-    """The number with which a request came that went on with `number`."""
+    """Return the original CSeq of a request that was forwarded with CSeq `number`."""
     generated = get_u32(payload, leg + (LEG_CALLER_GENERATED if to_caller else LEG_GENERATED))
     if generated == 0:
         return number
@@ -53,9 +53,10 @@ def came_as(payload: bytes, leg: int, to_caller: bool, number: int) -> int:
 
 
 def take_number(leg: Leg, to_caller: bool, number: int = 0) -> int:
-    """A number for a request of our own, noted in the leg; 0 when there is none left.
+    """Allocate a CSeq for a locally generated request; return 0 if none is left.
 
-    Or for one that came with `number` and is sent once more, which its ACK then has to follow.
+    Pass `number` to resend a request that was received with that CSeq; its ACK is then shifted by
+    the same amount.
     """
     if to_caller:
         last = max(leg.cseq, number)
@@ -74,7 +75,10 @@ def take_number(leg: Leg, to_caller: bool, number: int = 0) -> int:
 
 
 def count_on(record: DialogRecord, tag: bytes, number: int, sent: int) -> bool:
-    """An INVITE that came with `number` went to a callee as `sent`, and the rest follows."""
+    """Record that the INVITE with CSeq `number` reached a callee with CSeq `sent`.
+
+    Later requests get the same shift. Return False if the leg is unknown or already shifted.
+    """
     leg = record.callee(tag)
     if leg is None or leg.generated:
         return False
@@ -83,7 +87,7 @@ def count_on(record: DialogRecord, tag: bytes, number: int, sent: int) -> bool:
 
 
 def _after(last: int, generated: int, since: int, before: int) -> tuple[int, int, int]:
-    """What follows in `generated`, `since` and `before` when `last` is the last that came."""
+    """Return the next (`generated`, `since`, `before`) given the last received CSeq."""
     if generated == 0:
         return last + 1, last, 0
     if last > since:

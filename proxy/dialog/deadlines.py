@@ -1,7 +1,7 @@
-"""What is due in a dialog at a moment: its end, a ping, nothing. Pure, decided from the record.
+"""Dialog deadlines: pure functions that decide from a record when to ping or end a call.
 
-Pings come at multiples of their interval after the answer, so nobody has to remember the last one:
-`due` in the record is the next multiple, and who has pinged moves it on.
+Pings are due at multiples of their interval after the answer, so the time of the last ping is not
+stored. `DialogRecord.due` holds the next multiple, and the process that sends the ping advances it.
 """
 
 from __future__ import annotations
@@ -14,24 +14,24 @@ from proxy.dialog.decoded import DialogRecord
 from proxy.dialog.session_timers import timers_of
 from proxy.dialog.states import DialogState, EndReason
 
-BYE_PATIENCE_S = 40  # an ended dialog waits so long for answers to BYEs: 64*T1 and a little
-BYE_AGAIN_S = 3  # after so long somebody looks whether the BYEs are still under way
-MEDIA_PATIENCE_S = 300  # an ended dialog waits so long for a media engine that is silent
-NEWS_PATIENCE_S = 5  # and so long for who has to hear of its end in another call
-ACK_PATIENCE_S = 60  # an answered call is given up whose ACK has not come by then, as by Kamailio
-PLAN_S = 2  # after so long somebody looks whether a transfer is still under way
-LATE_S = 10  # after so long another node looks at a call of who shares our address
-ADOPTION_S = 600  # what has been due for so long its own node will not see to any more
+BYE_PATIENCE_S = 40  # how long an ended dialog waits for BYE responses: a little over 64*T1
+BYE_AGAIN_S = 3  # interval for checking that our BYEs are still in progress
+MEDIA_PATIENCE_S = 300  # how long an ended dialog waits for an unresponsive media relay
+NEWS_PATIENCE_S = 5  # how long an ended dialog waits for its bridged call to be notified
+ACK_PATIENCE_S = 60  # an answered call without an ACK is ended after this time, as in Kamailio
+PLAN_S = 2  # interval for checking that a transfer is still in progress
+LATE_S = 10  # delay before another node with the same anycast address handles a call
+ADOPTION_S = 600  # a dialog overdue for this long is assumed to be abandoned by its node
 OPTIONS_PING = at.PING_CALLER | at.PING_CALLEE
 REINVITE_PING = at.REINVITE_PING_CALLER | at.REINVITE_PING_CALLEE
-DESCRIBED = REINVITE_PING | at.TIMED  # then we may have to send a re-INVITE
-# What makes somebody look at a call before its lifetime is over.
+DESCRIBED = REINVITE_PING | at.TIMED  # these flags may require us to send a re-INVITE
+# Flags that require a check of the dialog before its lifetime expires.
 WATCHED = OPTIONS_PING | REINVITE_PING | at.END_ON_RACE | at.END_WANTED | at.JOINT | at.TIMED
 
 
 @dataclass(frozen=True, slots=True)
 class Intervals:
-    """The settings that decide when something is due, in seconds."""
+    """Configured dialog timer intervals, in seconds."""
 
     options_ping: int = 30
     reinvite_ping: int = 300
@@ -41,14 +41,14 @@ class Intervals:
 
 @dataclass(frozen=True, slots=True)
 class Ping:
-    """A request that asks one side whether it still knows the dialog."""
+    """An in-dialog request that checks whether one party still has the dialog."""
 
     to_caller: bool
     method: str
 
 
 def end_due(record: DialogRecord, now: int, intervals: Intervals) -> EndReason:
-    """Why a live dialog has to end now; NONE when it has not."""
+    """Return the reason why a live dialog must end now, or `EndReason.NONE`."""
     if record.state == DialogState.DELETED:
         return EndReason.NONE
     if record.flags & at.END_WANTED:
@@ -67,15 +67,15 @@ def end_due(record: DialogRecord, now: int, intervals: Intervals) -> EndReason:
 
 
 def has_raced(record: DialogRecord) -> bool:
-    """Whether a CANCEL and a 2xx crossed, and the policy wants such calls ended."""
+    """Return True if a CANCEL and a 2xx crossed and the policy wants such calls ended."""
     return bool(record.flags & at.RACE) and bool(record.flags & at.END_ON_RACE)
 
 
 def ack_due(record: DialogRecord) -> int:
-    """When the ACK of an answered call has to have come (RFC 3261 §13.2.2.4); 0: it has.
+    """Return the deadline for the ACK of an answered call, or 0 if none is outstanding.
 
-    Of several callees one may be left whose ACK never came. A callee gives up after 64*T1
-    (§13.3.1.4), if it is still there.
+    See RFC 3261 §13.2.2.4. After forking, the only remaining callee may be one that never got its
+    ACK. A callee that is still running gives up after 64*T1 (§13.3.1.4).
     """
     states = {leg.state for leg in record.callees}
     if DialogState.CONFIRMED in states or DialogState.CONFIRMED_NA not in {*states, record.state}:
@@ -85,7 +85,7 @@ def ack_due(record: DialogRecord) -> int:
 
 
 def presume_ack(record: DialogRecord) -> None:
-    """Take a call for one that is up: whoever has not had it from the start may lack its ACK."""
+    """Mark an answered call as confirmed, because a node that took it over may miss the ACK."""
     if record.state == DialogState.CONFIRMED_NA:
         record.state = DialogState.CONFIRMED
     for leg in record.callees:
@@ -94,7 +94,7 @@ def presume_ack(record: DialogRecord) -> None:
 
 
 def pings_due(record: DialogRecord, now: int, intervals: Intervals) -> list[Ping]:
-    """The pings that are due; a re-INVITE or refresh makes OPTIONS to that side superfluous."""
+    """Return the pings that are due. A re-INVITE or refresh replaces OPTIONS to that party."""
     if record.state != DialogState.CONFIRMED or not 0 < record.due <= now:
         return []
     answered = record.answered_ms // 1000
@@ -118,12 +118,15 @@ def pings_due(record: DialogRecord, now: int, intervals: Intervals) -> list[Ping
 
 
 def has_waited(record: DialogRecord, now: int) -> bool:
-    """Whether something is to be done for a caller whose callee we are."""
+    """Return True if a parked call needs attention now."""
     return bool(record.parked) and waits_until(record) <= now
 
 
 def waits_until(record: DialogRecord) -> int:
-    """When somebody looks after him: at once as well, if his ACK may have died with a worker."""
+    """Return when a parked call must be checked next.
+
+    This is early while the caller's ACK is missing, because it may have been lost with a worker.
+    """
     parked = Parked.decode(record.parked)
     if not lacks_ack(record, parked):
         return parked.until
@@ -131,13 +134,13 @@ def waits_until(record: DialogRecord) -> int:
 
 
 def lacks_ack(record: DialogRecord, parked: Parked) -> bool:
-    """Whether a caller who is there has yet to acknowledge our answer."""
+    """Return True if a parked caller has not yet acknowledged this server's 2xx."""
     is_new = record.state == DialogState.CONFIRMED_NA and parked.tag != b""
     return is_new and is_there(record, True)
 
 
 def next_due(record: DialogRecord, now: int, intervals: Intervals) -> int:
-    """When somebody has to look at an answered or ended dialog next, wall-clock seconds."""
+    """Return when an answered or ended dialog must be checked next, as Unix time."""
     if record.state == DialogState.DELETED:
         if record.flags & at.UNFINISHED:
             return now + BYE_AGAIN_S
@@ -165,7 +168,7 @@ def next_due(record: DialogRecord, now: int, intervals: Intervals) -> int:
 
 
 def may_be_removed(record: DialogRecord, now: int, intervals: Intervals) -> bool:
-    """Whether an ended dialog has been kept long enough."""
+    """Return True if an ended dialog has been kept long enough to be deleted."""
     if record.state != DialogState.DELETED:
         return False
     ended = record.ended_ms // 1000

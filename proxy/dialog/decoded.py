@@ -1,8 +1,9 @@
-"""A dialog's record as objects: for commands, call detail records, replication and rare changes.
+"""Dialog records as objects, for commands, CDRs, replication and infrequent changes.
 
-The two dataclasses are the list of what is known of a call. A field of one of them is stored,
-merged, written to the database and told to other nodes without a further line anywhere. `number`
-and `text` have their places in the first version's layout; what came later is `later`, by name.
+The two dataclasses define everything that is known about a call. A field added to either is stored,
+merged, written to the database and replicated without further code. `number` and `text` fields have
+fixed positions in the binary layout. Fields added after version 0.1.0 are extension fields
+(`later`), stored by name.
 """
 
 from __future__ import annotations
@@ -22,58 +23,61 @@ from proxy.shm.words import put_u16, put_u32
 
 
 def number(where: int, size: int, default: int = 0) -> Any:
-    """A field of so many bytes at `where` in its header."""
+    """Declare an integer field of `size` bytes at offset `where` in the record header."""
     return field(default=default, metadata={"number": slice(where, where + size)})
 
 
 def text(index: int) -> Any:
-    """A field that is a string, by its place among them."""
+    """Declare a string field by its index in the record's list of strings."""
     return field(default=b"", metadata={"text": index})
 
 
 def later(name: bytes) -> Any:
-    """A string that the layout has no place for. Versions that do not know it keep it."""
+    """Declare an extension field, stored by name. Versions that do not know it preserve it."""
     return field(default=b"", metadata={"later": name})
 
 
 @dataclass(slots=True)
 class Leg:
-    """One side of a dialog. The caller's numbers towards a callee are with that callee."""
+    """One party of a dialog. A callee's leg also holds the caller's CSeq state towards it."""
 
     tag: bytes = text(at.LEG_TAG)
     contact: bytes = text(at.LEG_CONTACT)  # remote target (RFC 3261 §12.1)
-    routes: bytes = text(at.LEG_ROUTES)  # Route values to it, in sending order, ours left out
-    socket: bytes = text(at.LEG_SOCKET)  # our listener on its side
+    # route set to this party, in sending order, without our own entry
+    routes: bytes = text(at.LEG_ROUTES)
+    socket: bytes = text(at.LEG_SOCKET)  # our listening socket facing this party
     state: int = number(at.LEG_STATE, 1, DialogState.UNCONFIRMED)
     flags: int = number(at.LEG_FLAGS, 1)
-    cseq: int = number(at.LEG_CSEQ, 4)  # last CSeq it sent, 0 none
-    caller_cseq: int = number(at.LEG_CALLER_CSEQ, 4)  # last CSeq the caller sent to it
-    generated: int = number(at.LEG_GENERATED, 4)  # last CSeq we made towards it
-    # last CSeq we made towards the caller in its name
+    cseq: int = number(at.LEG_CSEQ, 4)  # last CSeq that this party sent, or 0
+    # last CSeq that the caller sent to this callee
+    caller_cseq: int = number(at.LEG_CALLER_CSEQ, 4)
+    generated: int = number(at.LEG_GENERATED, 4)  # CSeq of our last own request to this callee
+    # CSeq of our last own request to the caller on this callee's behalf
     caller_generated: int = number(at.LEG_CALLER_GENERATED, 4)
     answered_ms: int = number(at.LEG_ANSWERED, 8)
     ended_ms: int = number(at.LEG_ENDED, 8)
     end_reason: int = number(at.LEG_END_REASON, 2, EndReason.NONE)
     end_code: int = number(at.LEG_END_CODE, 2)
-    since: int = number(at.LEG_SINCE, 4)  # caller_cseq when `generated` was made
-    # how far CSeqs of the caller up to `since` are shifted (numbering.py)
+    since: int = number(at.LEG_SINCE, 4)  # value of `caller_cseq` when `generated` was assigned
+    # offset added to the caller's CSeqs up to `since`
     before: int = number(at.LEG_BEFORE, 4)
-    caller_since: int = number(at.LEG_CALLER_SINCE, 4)  # cseq when `caller_generated` was made
+    # value of `cseq` when `caller_generated` was assigned
+    caller_since: int = number(at.LEG_CALLER_SINCE, 4)
     caller_before: int = number(at.LEG_CALLER_BEFORE, 4)
-    destination: bytes = text(at.LEG_DESTINATION)  # the address that it was called at
-    reached: bytes = text(at.LEG_REACHED)  # where it is, if not where its contact says
-    sdp: bytes = text(at.LEG_SDP)  # the last it sent, if anything may need it
-    unknown: Pairs = field(default_factory=list)  # what only later versions understand
+    destination: bytes = text(at.LEG_DESTINATION)  # the address to which the INVITE was sent
+    reached: bytes = text(at.LEG_REACHED)  # its real address, if it differs from its Contact (NAT)
+    sdp: bytes = text(at.LEG_SDP)  # its latest SDP, stored only if it may be needed
+    unknown: Pairs = field(default_factory=list)  # extension fields of later versions
 
     @property
     def is_confirmed(self) -> bool:
-        """Whether it has answered and nobody has hung up."""
+        """True if this leg has been answered and has not ended."""
         return self.state in (DialogState.CONFIRMED_NA, DialogState.CONFIRMED)
 
 
 @dataclass(slots=True)
 class DialogRecord:
-    """Everything known of the dialogs of one INVITE."""
+    """Decoded state of all dialogs created by one INVITE, with one leg per forked callee."""
 
     key: bytes
     node: int = number(at.AT_NODE, 2)
@@ -90,59 +94,63 @@ class DialogRecord:
     due: int = number(at.AT_DUE, 4)
     flags: int = number(at.AT_FLAGS, 4)
     user_flags: int = number(at.AT_USER_FLAGS, 4)
-    branch: int = number(at.AT_BRANCH, 4)  # a hash of that of the INVITE
+    branch: int = number(at.AT_BRANCH, 4)  # hash of the INVITE's Via branch
     invite_cseq: int = number(at.AT_INVITE_CSEQ, 4)
     end_reason: int = number(at.AT_END_REASON, 2, EndReason.NONE)
     end_code: int = number(at.AT_END_CODE, 2)
     from_uri: bytes = text(at.FROM_URI)
     to_uri: bytes = text(at.TO_URI)
     sharing_tag: bytes = text(at.SHARING_TAG)
-    source: bytes = text(at.SOURCE)  # the address that the INVITE came from
-    mangled_from_uri: bytes = text(at.MANGLED_FROM)  # as they were sent on, if not as they came
+    source: bytes = text(at.SOURCE)  # source address of the INVITE
+    # From and To URIs as forwarded, if they were rewritten
+    mangled_from_uri: bytes = text(at.MANGLED_FROM)
     mangled_to_uri: bytes = text(at.MANGLED_TO)
-    media: bytes = later(b"media")  # what its media engine has been told (proxy/features/media)
-    heard: bytes = later(b"heard")  # JSON: how much media each side has sent, once it has ended
+    media: bytes = later(b"media")  # media relay state of the call (proxy/routing/media)
+    heard: bytes = later(b"heard")  # JSON: RTP statistics per party, set when the call has ended
     variables: dict[bytes, bytes] = field(default_factory=dict)
     profiles: Pairs = field(default_factory=list)
-    gateways: bytes = later(b"gateways")  # that were tried, by their names
-    sent_number: bytes = later(b"number")  # as it went out, if not to a registered phone
-    refuser: bytes = later(b"refuser")  # who has said no (proxy/core/reject_reasons.py)
-    phrase: bytes = later(b"phrase")  # in whose words
-    hidden_account: bytes = later(b"account")  # user@domain of the caller, if From does not say it
-    forwarded_by: bytes = later(b"forwarded_by")  # user@domain of whose phone has sent it elsewhere
-    hidden: bytes = later(b"hidden")  # what its sides do not see of each other (hidden.py)
-    callee_call_id: bytes = later(b"call_id")  # by which callees know it, if by another
-    timers: bytes = later(b"timers")  # of its sides' sessions with us (session_timers.py)
-    asked: bytes = later(b"asked")  # the last INVITE within it, if we stand between (offers.py)
-    transferred_by: bytes = later(b"transferred_by")  # user@domain of whose REFER it is
-    joined: bytes = later(b"joined")  # which of its ends is open (joint.py), and in whose place
-    plan: bytes = later(b"plan")  # a transfer that is under way, and how far
-    parked: bytes = later(b"parked")  # the caller waits, and nobody but we is the callee
+    gateways: bytes = later(b"gateways")  # names of the gateways that were tried
+    # the number as sent, unless the callee is a registered phone
+    sent_number: bytes = later(b"number")
+    refuser: bytes = later(b"refuser")  # the source of the rejection (proxy/core/reject_reasons.py)
+    phrase: bytes = later(b"phrase")  # reason phrase of the rejection
+    hidden_account: bytes = later(b"account")  # the caller's user@domain, if From does not show it
+    # user@domain of the user whose phone redirected the call
+    forwarded_by: bytes = later(b"forwarded_by")
+    hidden: bytes = later(b"hidden")  # topology hiding state (see `Hidden`)
+    callee_call_id: bytes = later(b"call_id")  # the Call-ID that callees see, if it was rewritten
+    timers: bytes = later(b"timers")  # session timers of both legs (see `SessionTimer`)
+    asked: bytes = later(b"asked")  # the last re-INVITE, in B2BUA mode
+    transferred_by: bytes = later(b"transferred_by")  # user@domain of the transferor
+    joined: bytes = later(b"joined")  # which end is vacant and the call bridged to it (see `Joint`)
+    plan: bytes = later(b"plan")  # state of a transfer in progress (see `Plan`)
+    parked: bytes = later(b"parked")  # state of a parked call (see `Parked`)
     answered_by: bytes = later(b"answered_by")  # AoR of the binding that answered, if not To's
     caller: Leg = field(default_factory=Leg)
     callees: list[Leg] = field(default_factory=list)
-    unknown: Pairs = field(default_factory=list)  # what only later versions understand
+    unknown: Pairs = field(default_factory=list)  # extension fields of later versions
 
     @property
     def call_id(self) -> bytes:
-        """The Call-ID."""
+        """The Call-ID of the INVITE."""
         return self.key.split(b"\0", 2)[0]
 
     @property
     def did(self) -> str:
-        """The id that travels in Record-Route."""
+        """The dialog ID that is carried in Record-Route."""
         return did_words(self.node, self.epoch, self.counter)
 
     @property
     def whole_did(self) -> str:
-        """One that no other call ever has: a did in OpenSIPS' form may come again after years."""
+        """A dialog ID that is never reused; an ID in OpenSIPS' format can recur after years."""
         return f"{self.node:x}.{self.epoch:x}.{self.counter:x}"
 
     @property
     def db_id(self) -> int:
-        """OpenSIPS' `dlg_id`, which stays with the dialog: what it sorts by, and 32 bits.
+        """OpenSIPS' `dlg_id` for the database: a hash table index and a 32-bit number.
 
-        Beyond its table OpenSIPS crashes, so a did of 0.1.0 goes by the size that is the default.
+        OpenSIPS crashes on an index beyond its table, so a dialog ID from version 0.1.0 is mapped
+        using the default table size.
         """
         if self.counter & at.AS_OPENSIPS:
             return self.counter ^ at.AS_OPENSIPS
@@ -151,16 +159,16 @@ class DialogRecord:
 
     @property
     def end_words(self) -> str:
-        """Why it ended, in OpenSIPS' words."""
+        """The reason why the dialog ended, as OpenSIPS words it."""
         return END_WORDS[EndReason(self.end_reason)]
 
     def callee(self, tag: bytes) -> Leg | None:
-        """The leg of one callee."""
+        """Return the callee leg with this To tag, or None."""
         return next((leg for leg in self.callees if leg.tag == tag), None)
 
 
 def did_words(node: int, epoch: int, counter: int) -> str:
-    """The text of a did (record.did_text makes the same of a payload)."""
+    """Format a dialog ID as text, as `did_text` does for an encoded record."""
     if not counter & at.AS_OPENSIPS:
         return f"{node:x}.{epoch:x}.{counter:x}"
     theirs = counter ^ at.AS_OPENSIPS
@@ -168,17 +176,17 @@ def did_words(node: int, epoch: int, counter: int) -> str:
 
 
 class Form:
-    """How the fields of a dataclass stand in bytes: a header, and strings behind it."""
+    """Binary layout of a dataclass: integers in a fixed header, followed by strings."""
 
     def __init__(self, kind: type[Any], strings: int) -> None:
         said = [(each.name, each.metadata) for each in fields(kind)]
         self.numbers: dict[str, slice] = {n: how["number"] for n, how in said if "number" in how}
         self.texts: dict[str, int] = {n: how["text"] for n, how in said if "text" in how}
         self.later: dict[bytes, str] = {how["later"]: n for n, how in said if "later" in how}
-        self.strings = strings  # the last of them has what came later
+        self.strings = strings  # the last string holds the extension fields
 
     def read(self, header: bytes, text_at: Callable[[int], bytes]) -> dict[str, Any]:
-        """The fields by their names; `text_at` gives a string by its place."""
+        """Decode the fields into a dict by name; `text_at` returns the string at an index."""
         found: dict[str, Any] = {
             name: int.from_bytes(header[where], "little") for name, where in self.numbers.items()
         }
@@ -190,7 +198,7 @@ class Form:
         return found
 
     def write(self, header: bytearray, record: Any) -> list[bytes]:
-        """Put the numbers into the header; the strings in their order."""
+        """Write the record's integers into `header` and return its strings in layout order."""
         for name, where in self.numbers.items():
             header[where] = getattr(record, name).to_bytes(where.stop - where.start, "little")
         strings = [b""] * self.strings
@@ -203,7 +211,7 @@ class Form:
 
 CALL: Final = Form(DialogRecord, at.STRINGS)
 LEG: Final = Form(Leg, at.LEG_STRINGS)
-CALLER: Final = {  # its strings are among those of the call
+CALLER: Final = {  # the caller's strings are stored among those of the dialog
     "contact": at.CONTACT,
     "routes": at.ROUTES,
     "socket": at.SOCKET,
@@ -213,7 +221,7 @@ CALLER: Final = {  # its strings are among those of the call
 
 
 def decode(key: bytes, payload: bytes) -> DialogRecord:
-    """The record as objects; CorruptRecord when it is not sound."""
+    """Decode a stored dialog record; raise `CorruptRecord` if it is malformed."""
     if not is_sound(payload):
         raise CorruptRecord(f"a dialog record of {len(payload)} bytes is not sound")
     p = payload
@@ -235,7 +243,7 @@ def _decode_leg(p: bytes, leg: int) -> Leg:
 
 
 def encode(record: DialogRecord) -> bytes:
-    """The payload that `decode` makes this record of."""
+    """Serialize a dialog record to its stored binary form."""
     if len(record.callees) > 0xFF or len(record.profiles) > 0xFF:
         raise CorruptRecord("a dialog has more than 255 legs or profiles")
     head = bytearray(at.HEAD)

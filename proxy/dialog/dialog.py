@@ -1,7 +1,8 @@
-"""The dialogs of one INVITE, as whoever works on them holds them: the record and its stamp.
+"""Handle for reading and updating the dialog record of one INVITE.
 
-Each method makes one change by one commit. When another process was faster, the record is read anew
-and the change made to that; what a change comes to is decided by the table in states.py.
+Each method makes one change in one optimistic commit. If another process committed first, the
+record is read again and the change is retried. The table in states.py decides the state
+transitions.
 """
 
 from __future__ import annotations
@@ -82,60 +83,65 @@ TIMEOUT = int(DialogEvent.TIMEOUT)
 FAILED = int(EndReason.FAILED)
 BY_CANCEL = int(EndReason.CANCELLED)
 NOTHING = b""
-ATTEMPTS = 8  # commits lost in a row to other processes
-UNTOLD = 0xFFFFFFFFFFFFFFFF  # in the place of a stamp: another node has yet to tell of the call
-AWAITED = UNTOLD  # for what is compiled
-AWAITED_MS = 30_000  # the link between the nodes may be broken for a moment
+ATTEMPTS = 8  # maximum consecutive commits lost to other processes
+# special stamp: the record has not yet been replicated from another node
+UNTOLD = 0xFFFFFFFFFFFFFFFF
+AWAITED = UNTOLD  # C constant for compiled code
+AWAITED_MS = 30_000  # long enough to cover a brief outage of the cluster link
 
 
 @cython.freelist(64)
 @cython.cclass
 class Dialog:
-    """A record as it was read last; `leg` and `from_caller` say whose message it was found for."""
+    """Handle to a dialog record, holding the copy that was read last.
+
+    `leg` and `from_caller` identify the leg and the sender of the message for which it was looked
+    up.
+    """
 
     store: DialogStore
     key: bytes
     payload: bytes
     stamp: int
-    did: bytes  # as it travels in Record-Route
-    leg: int  # where the header of the callee's leg is in the record, -1 when that is open
+    did: bytes  # dialog ID, as carried in Record-Route
+    leg: int  # offset of the callee leg's header in the record, or -1 if unknown
     from_caller: bool
-    cancelled: bool  # a CANCEL came for its INVITE
-    asked_ms: int  # when the BYE came that this was found for; 0: nobody here has seen it
+    cancelled: bool  # a CANCEL was received for the INVITE
+    asked_ms: int  # when the BYE being handled arrived; 0 if this node has not seen it
     refused: bool  # the last change could not be committed
-    told: dict[bytes, bytes] | None  # later fields that the next commit takes along
+    told: dict[bytes, bytes] | None  # extension fields to write with the next commit
 
-    # -- asking -------------------------------------------------------------------------------
+    # -- queries ------------------------------------------------------------------------------
 
     @property
     def state(self) -> int:
-        """1 to 5, as in states.py."""
+        """The `DialogState` value, from 1 to 5."""
         p = self.payload
         return p[AT_STATE]
 
     @property
     def is_live(self) -> bool:
-        """Whether it has not ended."""
+        """True if the dialog has not ended."""
         return self.state != DELETED
 
     @property
     def call_id(self) -> bytes:
-        """The Call-ID."""
+        """The Call-ID of the dialog."""
         return self.key.split(b"\0", 2)[0]
 
     def record(self) -> DialogRecord:
-        """Everything there is to know, as it was read last."""
+        """Decode and return the copy of the record that was read last."""
         return decode(self.key, self.payload)
 
     def variable(self, name: bytes) -> bytes | None:
-        """What the policy has stored under a name."""
+        """Return the value of a dialog variable, or None if it is not set."""
         return dict(pairs(string(self.payload, VARIABLES))).get(name)
 
     def profiles(self) -> list[tuple[bytes, bytes]]:
-        """The profiles it is in, with their values."""
+        """Return the (name, value) pairs of the profiles that the dialog belongs to."""
         return pairs(string(self.payload, PROFILES))
 
-    # -- what messages do to it ---------------------------------------------------------------
+    # -- changes caused by SIP messages -------------------------------------------------------
 
     def provisional(
         self,
@@ -146,10 +152,11 @@ class Dialog:
         reached: bytes = NOTHING,
         flags: int = 0,
     ) -> None:
-        """A 1xx other than 100 goes upstream; the callee was called at `destination` from `socket`.
+        """Record a provisional response (101 to 199) that is forwarded upstream.
 
-        `contact` is its Contact as it goes upstream, if that is not as it came; `reached` where it
-        is in truth, if not there; `flags` are those of its leg.
+        The INVITE was sent from `socket` to `destination`. `contact` is the callee's Contact if it
+        was rewritten, `reached` is its real address if that differs from the Contact, and `flags`
+        are the leg's flags.
         """
         callee = Callee(response, socket, destination, contact, reached, flags)
         for _ in range(ATTEMPTS):
@@ -166,7 +173,7 @@ class Dialog:
         reached: bytes = NOTHING,
         flags: int = 0,
     ) -> None:
-        """A 2xx to the INVITE goes upstream."""
+        """Record a 2xx to the INVITE that is forwarded upstream."""
         callee = Callee(response, socket, destination, contact, reached, flags)
         for _ in range(ATTEMPTS):
             revived = self.payload[AT_STATE] == DELETED
@@ -184,7 +191,10 @@ class Dialog:
                 return
 
     def acknowledged(self, to_success: bool = False) -> None:
-        """The ACK of a 2xx goes to the callee; `to_success`: it is certain that there was one."""
+        """Record the ACK for a 2xx.
+
+        `to_success` means that a 2xx was certainly sent, even if this node has not seen it.
+        """
         for _ in range(ATTEMPTS):
             leg = self.leg
             payload = self.payload
@@ -194,7 +204,7 @@ class Dialog:
             if leg < 0 or not TABLE[p[leg + LEG_STATE] * EVENTS + ACK]:
                 return
             if payload is not self.payload and payload[leg + LEG_FLAGS] & LEG_HAS_BYE:
-                # by another node the BYE was faster
+                # the BYE arrived first, through another node
                 now_ms = self.store.wall_ms
                 over = after_bye(payload, self.store, leg, True, 0, 200, now_ms, self.cancelled)
                 if over is None:
@@ -215,9 +225,9 @@ class Dialog:
                 return
 
     def hung_up(self, cseq: int, status: int) -> bool:
-        """The BYE with this CSeq, from either side, has its final response, 408 if there is none.
+        """Record the final response (408 on timeout) to either party's BYE with this CSeq.
 
-        True if that has ended the last of the dialogs.
+        Return True if it ended the last dialog of the call.
         """
         for _ in range(ATTEMPTS):
             was_live = self.payload[AT_STATE] != DELETED
@@ -243,7 +253,7 @@ class Dialog:
         return False
 
     def requested(self, request: Message) -> None:
-        """Any other request goes on inside the dialog: what its CSeq says is remembered."""
+        """Record the CSeq of an in-dialog request other than ACK or BYE."""
         for _ in range(ATTEMPTS):
             leg = self.leg
             if leg < 0:
@@ -259,10 +269,10 @@ class Dialog:
     def refreshed(
         self, contact: bytes, reached: bytes, other_contact: bytes, other_reached: bytes
     ) -> None:
-        """A 2xx to a re-INVITE or UPDATE: both sides may have moved (RFC 3261 §12.2).
+        """Update both remote targets after a 2xx to a re-INVITE or UPDATE (RFC 3261 §12.2).
 
-        First the one whose message this was found for. One whose contact is empty, because nobody
-        here has seen it, stays where it was.
+        `contact` and `reached` belong to the party whose message this handle was looked up for. An
+        empty contact, which this node has not seen, leaves that party's target unchanged.
         """
         for _ in range(ATTEMPTS):
             leg = self.leg
@@ -274,19 +284,19 @@ class Dialog:
                 return
 
     def sent_as(self, contact: bytes, from_uri: bytes, to_uri: bytes) -> None:
-        """What the INVITE went on with that is not as it came; empty: that is."""
+        """Store the Contact, From and To URIs of the forwarded INVITE; empty means unchanged."""
         for _ in range(ATTEMPTS):
             payload = as_sent(self.payload, contact, from_uri, to_uri)
             if payload is self.payload or self._commit(bytearray(payload)):
                 return
 
     def failed(self, status: int) -> bool:
-        """A final response of 300 or more goes upstream."""
+        """End the dialog after a final response of 300 or more; return True if it ended now."""
         reason = BY_CANCEL if self.cancelled else FAILED
         return self.end(FAILURE, reason, status)
 
     def keep(self) -> None:
-        """The INVITE is still being worked on: nobody need think that its worker died."""
+        """Extend the setup deadline, so that the sweep does not assume that the worker died."""
         for _ in range(ATTEMPTS):
             p = self.payload
             if p[AT_STATE] > EARLY or is_fresh(self.payload, self.store):
@@ -296,10 +306,10 @@ class Dialog:
             if self._commit(draft):
                 return
 
-    # -- what others do to it -----------------------------------------------------------------
+    # -- changes by timers, commands and the policy -------------------------------------------
 
     def end(self, event: int, reason: int, code: int, flags: int = 0) -> bool:
-        """End all of it; True for the one who did, False for whoever comes too late.
+        """End all legs of the dialog; return True only if this call of the method ended it.
 
         `flags` are set in the record by the same commit.
         """
@@ -324,7 +334,10 @@ class Dialog:
         return False
 
     def change(self, edit: Callable[[DialogRecord], bool]) -> bool:
-        """Any rare change: `edit` alters the record, or returns False to leave it as it is."""
+        """Apply an infrequent change by calling `edit` on the decoded record and committing it.
+
+        If `edit` returns False, the record is left unchanged and False is returned.
+        """
         for _ in range(ATTEMPTS):
             record = self.record()
             if not edit(record):
@@ -334,14 +347,17 @@ class Dialog:
         return False
 
     def tell(self, fields: Callable[[bytes], dict[bytes, bytes]]) -> None:
-        """Change later fields alone, which is cheaper: `fields` gives them for a record."""
+        """Update only extension fields, which is cheaper than `change`.
+
+        `fields` returns the new values for the current encoded record.
+        """
         for _ in range(ATTEMPTS):
             self.told = fields(self.payload) or None
             if self.told is None or self._commit(drafted(self.payload)):
                 return
 
     def set_variable(self, name: bytes, value: bytes) -> bool:
-        """Store a value under a name; False if there is no room for it, or the dialog has gone."""
+        """Set a dialog variable; return False if it does not fit or the dialog is gone."""
         for _ in range(ATTEMPTS):
             variables = dict(pairs(string(self.payload, VARIABLES)))
             variables[name] = value
@@ -355,10 +371,10 @@ class Dialog:
         return False
 
     def join(self, name: bytes, value: bytes, limit: int) -> bool:
-        """Enter a profile unless it has `limit` members (0: any number); one step for all workers.
+        """Add the dialog to a profile unless that already has `limit` members (0 = unlimited).
 
-        True also when it is in it already. Whoever dies right after it leaves a member that the
-        sweep removes once the dialog has ended.
+        The check is atomic across workers. Return True if the dialog is a member afterwards. If the
+        worker dies right after joining, the sweep removes the member once the dialog has ended.
         """
         store = self.store
         key = store.profiles.key(name, value)
@@ -377,7 +393,8 @@ class Dialog:
                     mine = self.profiles()
                     if (name, value) not in mine and len(mine) < DIALOG_PROFILES:
                         continue
-                    self._exit(key)  # whoever was faster has made it a member, or left no room
+                    # another process has added the membership or used the last entry
+                    self._exit(key)
                     return (name, value) in mine
                 if (name, value) in self.profiles():
                     return True
@@ -386,7 +403,7 @@ class Dialog:
         return False
 
     def leave(self, name: bytes, value: bytes) -> bool:
-        """Leave a profile; False if it was not in it."""
+        """Remove the dialog from a profile; return False if it was not a member."""
         key = self.store.profiles.key(name, value)
         for _ in range(ATTEMPTS):
             mine = self.profiles()
@@ -400,16 +417,17 @@ class Dialog:
                 return True
         return False
 
-    # -- inside -------------------------------------------------------------------------------
+    # -- internals ----------------------------------------------------------------------------
 
     def _commit(self, draft: bytearray) -> bool:
-        """Write a draft; False: the record was another one, which is now ours, so try again.
+        """Commit a modified record; return False if the caller must retry on the reloaded one.
 
-        True also when nothing can be done now: the record is gone, or the table has `refused`.
+        Also return True if nothing can be done now: the record is gone, or the write failed and
+        `refused` is set.
         """
         store = self.store
         is_awaited = self.stamp == AWAITED
-        # whoever is refused comes again, here until the other node must have told of the call
+        # A failed change is retried, in this case until the record should have been replicated.
         self.refused = is_awaited and store.wall_ms - self.asked_ms < AWAITED_MS
         if not is_awaited:
             if self.told is not None:
@@ -429,7 +447,7 @@ class Dialog:
         tag = leg_string(self.payload, self.leg, LEG_TAG) if self.leg >= 0 else NOTHING
         found, stamp = store.read(self.key)
         if found is None and not self.did:
-            # awaited because of a response, which does not say which side has set up the call
+            # The lookup was for a response, which does not show which party created the dialog.
             call_id, caller = self.key.split(b"\0")
             key = key_of(call_id, tag)
             found, stamp = store.read(key)
@@ -438,10 +456,10 @@ class Dialog:
         if found is None or (self.did and did_text(found) != self.did):
             return True
         self.refused = False
-        if self.leg >= 0:  # it may stand elsewhere now, and nowhere once the call is buried
+        if self.leg >= 0:  # the leg may have moved, or be gone if the record is a tombstone
             leg = find_leg(found, tag)
             if leg < 0 and is_awaited and found[AT_STATE] != DELETED:
-                # nor has anybody else seen an answer of this callee
+                # no other node has seen a response from this callee either
                 leg = HEAD + found[AT_LEGS] * LEG
                 cseq = get_u32(found, AT_INVITE_CSEQ)
                 found = with_leg(found, EARLY, cseq, 0, tag, b"", b"", b"", b"", b"")
@@ -487,7 +505,7 @@ class Dialog:
         try:
             self.store.profiles.leave(key, did_of(self.payload), self.store.wall)
         except ShmError as error:
-            self.store.count(error)  # the sweep will see to it
+            self.store.count(error)  # the sweep removes the member later
 
     def _leave_all(self) -> None:
         if self.payload[AT_PROFILES]:
@@ -495,13 +513,13 @@ class Dialog:
                 self._exit(name + b"\0" + value)
 
     def _join_again(self) -> None:
-        """It lives after all: no limit can keep out a call that is there."""
+        """Rejoin all profiles, ignoring their limits, after a late 2xx revived the dialog."""
         for name, value in self.profiles():
             self._enter(name + b"\0" + value, 0)
 
 
 def make_dialog(store: DialogStore, key: bytes, payload: bytes, stamp: int) -> Dialog:
-    """The handle of a record."""
+    """Return a `Dialog` handle for an encoded record."""
     made = Dialog.__new__(Dialog)
     made.store = store
     made.key = key

@@ -1,4 +1,4 @@
-"""An ended call as an event of the history."""
+"""Conversion of an ended call into an event for the call history."""
 
 from __future__ import annotations
 
@@ -34,14 +34,15 @@ SEMICOLON = ord(";")
 QUESTION = ord("?")
 BRACKET = ord("[")
 LONGEST_MS = 0xFFFFFFFF
-FIXED = 36  # as in Event.encode
+FIXED = 36  # size of the fixed header, as in `Event.encode`
 AT_SIZES = 28
 
 
 def keep_answered(ring: EventRing, key: bytes, payload: bytes, node: int) -> bytes:
-    """Keep a call that a registered phone has answered, as nearly all are; empty: it is no such.
+    """Append an ordinary answered call to the history ring and return the encoded event.
 
-    The same as `event_of` and `History.add`, without an object for it.
+    This is the fast path for calls answered by a registered phone: it does the work of `event_of`
+    and `History.add` without creating an object. It returns empty bytes for any other call.
     """
     p = payload
     answered = get_u64(p, AT_ANSWERED)
@@ -63,7 +64,7 @@ def keep_answered(ring: EventRing, key: bytes, payload: bytes, node: int) -> byt
     put_u16(q, 2, SUCCESS)
     put_u16(q, 4, node)
     put_u64(q, 8, get_u64(p, AT_CREATED))
-    talked = max(get_u64(p, AT_ENDED), answered) - answered  # clocks differ, and are put back
+    talked = max(get_u64(p, AT_ENDED), answered) - answered  # node clocks can differ or be set back
     put_u32(q, 16, talked if talked < LONGEST_MS else LONGEST_MS)
     put_u32(q, 20, 1)
     q[AT_SIZES] = who_size
@@ -78,7 +79,7 @@ def keep_answered(ring: EventRing, key: bytes, payload: bytes, node: int) -> byt
     call = bucket_in(key, 0, call_size)
     newest = ring.newest(call)
     if ring.has(newest) and ring.body(newest).startswith(body):
-        return body  # kept by one that died before the call was removed
+        return body  # already added by a process that died before removing the call
     callers = bucket_in(caller, who, who + who_size)
     callees = bucket_in(callee, other, other + other_size)
     ring.append(body, callers, callees, bucket_of_host(source, source_size), call)
@@ -86,7 +87,7 @@ def keep_answered(ring: EventRing, key: bytes, payload: bytes, node: int) -> byt
 
 
 def bucket_of_host(p: bytes, end: int) -> int:
-    """The bucket of the events from an address: that of `without_port`."""
+    """Return the history index bucket for a source address, ignoring its port."""
     while end > 0 and p[end - 1] != COLON:
         end -= 1
     if p[0] == BRACKET:
@@ -95,20 +96,20 @@ def bucket_of_host(p: bytes, end: int) -> int:
 
 
 def index_of(p: bytes, at: int, end: int, byte: int) -> int:
-    """Where a byte is; the end if it is not there."""
+    """Return the index of `byte` in `p[at:end]`, or `end` if it is absent."""
     while at < end and p[at] != byte:
         at += 1
     return at
 
 
 def address_at(p: bytes, end: int) -> int:
-    """Where user@host begins in a URI."""
+    """Return the offset at which user@host starts in a URI."""
     at = index_of(p, 0, end, COLON)
     return at + 1 if at < end else 0
 
 
 def end_of_address(p: bytes, at: int, end: int) -> int:
-    """Where it ends: before a port, parameters and headers."""
+    """Return the offset at which user@host ends, before any port, parameters or headers."""
     stop = at
     while stop < end and p[stop] != SEMICOLON and p[stop] != QUESTION:
         stop += 1
@@ -119,19 +120,19 @@ def end_of_address(p: bytes, at: int, end: int) -> int:
 
 
 def at_most(size: int) -> int:
-    """Of a text so many bytes as an event has."""
+    """Clamp a string length to the maximum that a history event can hold."""
     return size if 0 <= size <= LONGEST_TEXT else LONGEST_TEXT if size > 0 else 0
 
 
 def account_of(record: DialogRecord) -> bytes:
-    """user@domain of the caller, as `authorize()` has confirmed it; nothing if it has not."""
+    """Return the caller's user@domain as verified by `authorize()`, or empty bytes."""
     if record.hidden_account or not record.flags & SIGNED_FROM:
         return record.hidden_account
     return address_in(record.from_uri)
 
 
 def event_of(record: DialogRecord) -> Event:
-    """Any ended call. Who withholds his number is found by his account."""
+    """Return the history event for an ended call. An anonymous caller is listed by account."""
     answered_ms = record.answered_ms
     is_hidden = record.flags & WITHHELD_FROM
     return Event(
@@ -153,6 +154,6 @@ def event_of(record: DialogRecord) -> Event:
 
 
 def address_in(uri: bytes) -> bytes:
-    """user@host of a URI."""
+    """Return the user@host part of a URI."""
     at = address_at(uri, len(uri))
     return uri[at : end_of_address(uri, at, len(uri))][:LONGEST_TEXT]

@@ -1,44 +1,44 @@
-"""Where things are in the bytes of a dialog's record, version 2.
+"""Binary layout of a dialog record, format 2.
 
-The key is Call-ID, a zero byte, and the tag of the caller; for another INVITE under the same names
-a zero byte and the did follow. Numbers are little-endian; times in ms and s are milliseconds and
-seconds since 1970; 0 stands for "not yet".
+The key is the Call-ID, a zero byte and the caller's tag. For a further INVITE with the same Call-ID
+and tag, a zero byte and the dialog ID (did) follow. Integers are little-endian. Times are Unix
+times in ms or s, and 0 means "not yet".
 
-    0   u8  format (2)      1   u8  callee legs     2   u8  state           3   u8  profiles joined
+    0   u8  format (2)      1   u8  callee legs     2   u8  state     3   u8  profiles
     4   u32 total length    8   u64 version (HLC)
-    16  the did: u64 number, u32 epoch, u16 node, u16 zero. If bit 63 of the number is set, the
-        others are OpenSIPS' `dlg_id`; else the did is as 0.1.0 made it, and strange to OpenSIPS
+    16  did: u64 number, u32 epoch, u16 node, u16 zero. If bit 63 of the number is set,
+        its other bits are OpenSIPS' `dlg_id`; otherwise it has the format of 0.1.0
     32  u64 created ms      40  u64 answered ms     48  u64 ended ms
-    56  u32 timeout at s    60  u32 lifetime s      64  u32 due s: when somebody has to look at it
+    56  u32 timeout at s    60  u32 lifetime s      64  u32 next check at s
     68  u32 flags           72  u32 the policy's flags
     76  u32 CSeq of the INVITE
-    80  u16 end reason      82  u16 end code        84  u16 owner node      86  u16 zero
-    88  u16 lengths of: From URI, To URI, caller's contact, its routes, its socket, sharing tag,
-            variables, profiles, source address, caller's SDP, the address at which the caller is
-            reached if not at its contact, From and To URI as they were sent on if not as they came,
-            later fields
-    116 u32 hash of the branch of the INVITE, which tells it from others under the same names;
-        the same on every node
+    80  u16 end reason      82  u16 end code        84  u16 owner node    86  u16 zero
+    88  u16 lengths of: From URI, To URI, caller's Contact, route set and socket,
+        sharing tag, variables, profiles, source address, caller's SDP, caller's real
+        address (NAT), rewritten From URI, rewritten To URI, extension fields
+    116 u32 hash of the INVITE's branch, the same on every node; it distinguishes
+        INVITEs with the same Call-ID and tag
     120 80 bytes per callee leg:
-        0   u8 state        1   u8 flags            2   u16 end code        4   u16 end reason
-        6   u16 zero        8   u32 its last CSeq   12  u32 the caller's last CSeq towards it
-        16  u32 last CSeq we made towards it        20  u32 last CSeq we made towards the caller
-        24  u64 answered ms                         32  u64 ended ms
-        40  u32 offset of its strings behind the last leg
-        44  u16 lengths of: tag, contact, routes, socket, destination address, SDP, the address that
-            it is reached at if not at its contact
-        60  when we last made a request towards the callee: u32 the caller's last CSeq,
-            64 u32 how far CSeqs up to that one are shifted (numbering.py)
-        68  when we last made a request towards the caller: u32 the callee's last CSeq,
-            72 u32 how far CSeqs up to that one are shifted
+        0   u8 state        1   u8 flags        2   u16 end code    4   u16 end reason
+        6   u16 zero        8   u32 callee's last CSeq   12  u32 caller's last CSeq to it
+        16  u32 our last own CSeq to the callee          20  u32 the same to the caller
+        24  u64 answered ms                              32  u64 ended ms
+        40  u32 offset of the leg's strings, counted from the end of the last leg
+        44  u16 lengths of: tag, Contact, route set, socket, destination address, SDP,
+            real address (NAT), extension fields
+        60  u32 the caller's last CSeq at our last own request to the callee
+        64  u32 shift applied to CSeqs up to that one (see `take_number`)
+        68  u32 the callee's last CSeq at our last own request to the caller
+        72  u32 shift applied to CSeqs up to that one
         76  u32 zero
-    …   the strings: the dialog's, in that order, then those of the legs
+    …   the dialog's strings in the order above, then those of the legs
 
-Routes are Route values from us to that side, in the order they are sent, joined by commas, our own
-left out. A socket is our listener's host and port as it is configured. Variables and profiles are
-u8 length, name, u16 length, value, one after the other. So are later fields: those that 0.1.0 did
-not have (`later` in decoded.py). That version passes them on in records that it copies, leaves them
-out of those that it writes anew, and of what it buries it leaves their length with nothing there.
+A route set holds the comma-separated Route values from this server to that party, in sending order,
+without our own. A socket is the configured host and port of our listener.
+
+Variables, profiles and extension fields are lists of: u8 length, name, u16 length, value. Extension
+fields (`later`) did not exist in version 0.1.0. That version preserves them when it copies a
+record, drops them when it re-encodes one, and leaves their length without the data in a tombstone.
 """
 
 from typing import Final
@@ -56,7 +56,7 @@ AT_DID: Final = 16
 AT_EPOCH: Final = 24
 AT_NODE: Final = 28
 DID_END: Final = 32
-AS_OPENSIPS: Final = 1 << 63  # in the number of a did
+AS_OPENSIPS: Final = 1 << 63  # bit in a dialog ID's number that marks OpenSIPS' format
 AT_CREATED: Final = 32
 AT_ANSWERED: Final = 40
 AT_ENDED: Final = 48
@@ -115,7 +115,7 @@ LEG_REACHED: Final = 6
 LEG_LATER: Final = 7
 LEG_STRINGS: Final = 8
 
-# Flags: OpenSIPS' of create_dialog, by its letters B P p R r E.
+# Dialog flags. The first six are OpenSIPS' create_dialog flags B, P, p, R, r and E.
 BYE_ON_TIMEOUT: Final = 1
 PING_CALLER: Final = 2
 PING_CALLEE: Final = 4
@@ -132,31 +132,32 @@ LETTERS: Final = {
 }
 RACE: Final = 512  # a CANCEL and a 2xx crossed
 CANCELLED: Final = 1024
-END_WANTED: Final = 2048  # somebody wants it ended, for the end reason that is set
-BYES_OPEN: Final = 4096  # it has ended by us, and a BYE of ours may not have arrived yet
-SEALED: Final = 8192  # its call detail record is being written: it has ended for good
-WRITTEN: Final = 32768  # and has been: only that it has ended is still remembered, for peers
-MEDIA: Final = 65536  # a media engine has streams of it
-SIGNED_FROM: Final = 1 << 17  # whom From names has shown the password
-WITHHELD_FROM: Final = 1 << 18  # From names nobody
-JOINT: Final = 1 << 19  # one of its ends is moved to another call, or has been (joint.py)
-TIMED: Final = 1 << 20  # a side has a session timer with us (session_timers.py)
-CALLER_DESCRIBED: Final = 1 << 21  # the caller's description is kept from the INVITE on
+END_WANTED: Final = 2048  # termination was requested, with the stored end reason
+BYES_OPEN: Final = 4096  # this server ended the call, and one of its BYEs may still be pending
+SEALED: Final = 8192  # the CDR is being written, so the dialog cannot be revived
+WRITTEN: Final = 32768  # the CDR has been written; the record is only a tombstone for peers
+MEDIA: Final = 65536  # a media relay has streams for the call
+SIGNED_FROM: Final = 1 << 17  # the user in From has passed digest authentication
+WITHHELD_FROM: Final = 1 << 18  # From is anonymous
+JOINT: Final = 1 << 19  # the record has bridge, transfer or parking state
+TIMED: Final = 1 << 20  # a leg has a session timer with this server
+CALLER_DESCRIBED: Final = 1 << 21  # the caller's SDP is stored, starting with the INVITE
 CALLER_CERTIFIED: Final = 1 << 22  # the caller is a gateway, known by its TLS certificate
-UNFINISHED: Final = BYES_OPEN | MEDIA  # what an ended call waits for
+UNFINISHED: Final = BYES_OPEN | MEDIA  # cleanup that an ended call must wait for
 
-# Flags of a leg.
-LEG_HAS_BYE: Final = 1  # somebody has hung up, perhaps before there was an answer
-BYE_TO_CALLEE: Final = 2  # a BYE of ours has no final response yet
+# Leg flags.
+LEG_HAS_BYE: Final = 1  # a BYE was seen, possibly before the answer
+BYE_TO_CALLEE: Final = 2  # our own BYE has no final response yet
 BYE_TO_CALLER: Final = 4
-LEG_ELSEWHERE: Final = 8  # it is no registered phone: a voicemail, a gateway
-LEG_DESCRIBED: Final = 16  # its description is kept from its answer on
-LEG_LOST: Final = 32  # it has rung for a worker or node that has died
+LEG_ELSEWHERE: Final = 8  # the callee is not a registered phone (voicemail, gateway)
+LEG_DESCRIBED: Final = 16  # the callee's SDP is stored, starting with its answer
+LEG_LOST: Final = 32  # the leg was ringing when its worker or node died
 
-# What a record counts for in the table's sum of units: early in the low half, active in the high.
+# A record's weight in the table's gauge: early dialogs in the low half, active ones in the high
+# half.
 UNITS_EARLY: Final = 1
 UNITS_ACTIVE: Final = 1 << 16
 
-NEVER: Final = 0xFFFF_FFFF  # as a moment: nobody has to look at it
+NEVER: Final = 0xFFFF_FFFF  # as a deadline: no check is needed
 
-REFUSED: Final = 1  # in the place of a stamp: the table could not be written to
+REFUSED: Final = 1  # special stamp: the write to the table failed

@@ -1,4 +1,4 @@
-"""Requests of our own within a dialog, in the name of one side (RFC 3261 §12.2.1.1)."""
+"""In-dialog requests that the proxy generates on behalf of a party (RFC 3261 §12.2.1.1)."""
 
 from __future__ import annotations
 
@@ -12,23 +12,23 @@ from proxy.sip.headers import parse_name_addr, split_commas
 from proxy.sip.uri import parse_uri
 
 MAX_FORWARDS = 70
-# What may be among the headers of a request of ours: whole lines.
+# Extra headers of a generated request must be complete header lines.
 HEADER_LINES = re.compile(rb"(?:[A-Za-z0-9.!%*_+`'~-]+:[^\r\n\0]*\r\n)+")
 
 
 @dataclass(frozen=True, slots=True)
 class Way:
-    """How a request gets to one side of a dialog."""
+    """Routing of an in-dialog request to one party: Request-URI, Route, next hop and socket."""
 
     request_uri: bytes
     routes: tuple[bytes, ...]
     next_hop: bytes  # a URI
-    socket: bytes  # our listener on that side
+    socket: bytes  # our listening socket facing that party
 
 
 @dataclass(frozen=True, slots=True)
 class Content:
-    """Header lines and body beyond what every request has; `headers` are whole lines."""
+    """Extra header lines and body for a generated in-dialog request."""
 
     headers: bytes = b""
     body: bytes = b""
@@ -39,9 +39,9 @@ NOTHING = Content()
 
 
 def way_to(side: Leg) -> Way:
-    """From the route set and the remote target of one side; BadMessage when it has none.
+    """Return the routing to one party; raise `BadMessage` if its remote target is unknown.
 
-    One behind a NAT says in Contact where it is inside; it is sent to where it is reached.
+    A party behind a NAT is sent to its real address instead of the private one in Contact.
     """
     if not side.contact:
         raise BadMessage("the remote target of the dialog is not known")
@@ -52,7 +52,7 @@ def way_to(side: Leg) -> Way:
     first = parse_name_addr(routes[0]).uri
     if parse_uri(first).lr:
         return Way(side.contact, routes, first, side.socket)
-    # a strict router: it wants itself in the Request-URI, and the target last in the Route
+    # A strict router goes into the Request-URI, and the remote target last into Route.
     return Way(first, (*routes[1:], b"<" + side.contact + b">"), first, side.socket)
 
 
@@ -66,9 +66,9 @@ def request_within(
     via: bytes,
     content: Content = NOTHING,
 ) -> bytes:
-    """The datagram; `via` is our whole Via line. The dialog is that of the caller and `callee`.
+    """Build an in-dialog request to the caller or `callee`; `via` is our complete Via line.
 
-    Each side is shown the URIs of From and To that it has seen before.
+    Each party gets the From and To URIs that it has seen before.
     """
     name = method.encode()
     call_id = record.call_id if to_caller else record.callee_call_id or record.call_id
@@ -101,7 +101,7 @@ def _party(uri: bytes, tag: bytes) -> bytes:
 
 
 def _contact(record: DialogRecord, callee: Leg, to_caller: bool, method: str) -> bytes:
-    """§12.2.1.1: a target refresh says where its sender is, and ours must not move it."""
+    """Return the Contact line, which must not change the remote target (RFC 3261 §12.2.1.1)."""
     contact = callee.contact if to_caller else record.caller.contact
     hidden = hidden_with(record, callee) if record.hidden else None
     if hidden is not None:

@@ -1,7 +1,8 @@
-"""Where a side of a call is in truth, when its Contact names a place inside its own network.
+"""NAT traversal for dialogs: find a party's real address when its Contact is private.
 
-A phone behind a NAT that does not know of it says in Contact where it is inside. Then what is sent
-to it by RFC 3261 §12.2.1.1 would go nowhere, and it is sent to where its messages come from.
+A phone that is unaware of its NAT puts its private address in Contact. In-dialog requests routed
+per RFC 3261 §12.2.1.1 would be lost, so they are sent to the source address of its messages
+instead.
 """
 
 from __future__ import annotations
@@ -19,11 +20,15 @@ INSIDE_V6 = (b"fc", b"fd", b"fe8", b"fe9", b"fea", b"feb")
 
 
 def reached_at(contact: bytes, told: bytes, seen: Address) -> bytes:
-    """The address at which whoever says `contact` is reached; nothing if that is at its contact.
+    """Return the address to use instead of `contact`, or empty bytes if `contact` is usable.
 
-    It is at `seen` if `told`, the URI by which it called itself where we knew better, names the
-    same place; if only its contact is an address of a private network; and always by a connection
-    that it has opened. Else one with a sips: URI is reached by TLS.
+    The source address `seen` is used in three cases:
+
+    - The message came over a connection that the party opened.
+    - `contact` names the same address as `told`, a URI already known to be wrong.
+    - `contact` has a private address and `seen` does not.
+
+    Without a connection, a sips: Contact is always used as it is, over TLS.
     """
     if seen.flow:
         return seen.reach
@@ -46,7 +51,7 @@ def reached_at(contact: bytes, told: bytes, seen: Address) -> bytes:
 
 
 def caller_reached_at(request: Message, source: Address) -> bytes:
-    """Where a caller next to us is in truth; nothing where its Contact says it."""
+    """Return the real address of an adjacent caller, or empty bytes if its Contact is usable."""
     value = request.header(CONTACT)
     if value is None or request.via_count > 1 or request.has(RECORD_ROUTE):
         return b""
@@ -57,7 +62,10 @@ def caller_reached_at(request: Message, source: Address) -> bytes:
 
 
 def sender_reached_at(contact: bytes, request: Message, seen: Address) -> bytes:
-    """The same for the sender of a request that came straight from it, by what its Via says."""
+    """Return the real address of a request's direct sender, using its Via to detect NAT.
+
+    Return empty bytes if `contact` is usable or the request came through another proxy.
+    """
     if request.via_count > 1:
         return b""
     if seen.flow:
@@ -70,15 +78,15 @@ def sender_reached_at(contact: bytes, request: Message, seen: Address) -> bytes:
 
 
 def is_inside(host: bytes) -> bool:
-    """Whether a host is an address that means nothing outside its own network.
+    """Return True if `host` is an IP address that is not routable outside its own network.
 
-    Those of RFC 1918 and RFC 6598 (shared by a carrier's customers), link-local and loopback.
+    This covers RFC 1918, RFC 6598 (carrier-grade NAT), link-local and loopback addresses.
     """
     if b":" in host:
         host = host.strip(b"[]")
         return host == b"::1" or host.startswith(INSIDE_V6)
     if host.count(b".") != 3 or not host[-1:].isdigit():
-        return False  # a name
+        return False  # a host name
     first, _, rest = host.partition(b".")
     if first == b"10" or first == b"127":
         return True

@@ -1,7 +1,8 @@
-"""What a row of `dialog` says to OpenSIPS alone, kept so that it finds everything as it left it.
+"""Preservation of the data in a `dialog` row that only OpenSIPS uses.
 
-Names of flags and routes, the bits of modules, which variables are numbers, which profiles are
-shared: all that travels with the call as one variable of its own, which no policy is shown.
+This covers flag and route names, module flags, which variables are integers and which profiles are
+shared. It is stored with the call in one dialog variable that policies cannot see, so OpenSIPS
+finds the row as it left it.
 """
 
 from __future__ import annotations
@@ -11,14 +12,15 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, Final
 
 KEPT: Final = b"_opensips"
-SDPS: Final = (b"uCSDP", b"ucSDP")  # what caller and callee have sent
-CONTACTS: Final = (b"Cct", b"cct")  # as a topology hiding OpenSIPS has shown them; must be there
-OWN: Final = frozenset((*SDPS, b"aCSDP", b"acSDP", *CONTACTS))  # variables of OpenSIPS itself
+SDPS: Final = (b"uCSDP", b"ucSDP")  # variables with the caller's and the callee's SDP
+# Contacts advertised by OpenSIPS' topology hiding; must be present
+CONTACTS: Final = (b"Cct", b"cct")
+OWN: Final = frozenset((*SDPS, b"aCSDP", b"acSDP", *CONTACTS))  # OpenSIPS' internal variables
 COLUMNS: Final = ("script_flags", "module_flags", "rt_on_answer", "rt_on_timeout", "rt_on_hangup")
 NUMBERS: Final = b"numbers"
 PROFILES: Final = b"profiles"
 FLAGS: Final = b"flags"
-PASSING: Final = 1 << 0 | 1 << 1 | 1 << 7 | 1 << 8 | 1 << 9  # mean nothing in a row
+PASSING: Final = 1 << 0 | 1 << 1 | 1 << 7 | 1 << 8 | 1 << 9  # transient flags, meaningless in a row
 
 Typed = tuple[bytes, bytes, bytes]  # name, type, value
 
@@ -32,11 +34,11 @@ _INTEGER: Final = re.compile(rb"-?[0-9]{1,10}")
 
 
 def joined(pairs: Iterable[tuple[bytes, bytes]], numbers: Iterable[bytes] = ()) -> bytes:
-    """Names and values as OpenSIPS writes them; `numbers` are names whose values are none.
+    """Serialize name/value pairs in OpenSIPS' format, `name#type#value|`.
 
-    A backslash stands before each of these signs that belongs to a name or a text. 0.1.0 wrote
-    lists without the type, `name#text|`: a text never has a sign that is not escaped, so both can
-    be told.
+    `numbers` names the values to write with the integer type. A backslash escapes separators in
+    names and values. Version 0.1.0 wrote `name#value|` without the type; the escaping keeps the two
+    formats distinguishable.
     """
     pieces = []
     for name, value in pairs:
@@ -46,12 +48,12 @@ def joined(pairs: Iterable[tuple[bytes, bytes]], numbers: Iterable[bytes] = ()) 
 
 
 def split(blob: bytes) -> Iterator[tuple[bytes, bytes]]:
-    """The opposite of `joined`; what is cut off at the end is left out."""
+    """Parse an OpenSIPS list into (name, value) pairs, dropping a truncated last entry."""
     return ((name, value) for name, _, value in typed(blob))
 
 
 def typed(blob: bytes) -> Iterator[tuple[bytes, bytes, bytes]]:
-    """Names, types and values."""
+    """Parse an OpenSIPS list into (name, type, value) tuples."""
     fields: list[bytes] = []
     at = 0
     while found := _FIELD.match(blob, at):
@@ -77,7 +79,7 @@ def _plain(text: bytes) -> bytes:
 def kept_of(
     row: Mapping[str, Any], ours: int, variables: Sequence[Typed], profiles: bytes
 ) -> bytes:
-    """What has to be kept of a row; `ours` are the bits of `flags` that mean something here."""
+    """Serialize the OpenSIPS-only data of a row; `ours` masks the flags that sipherd uses."""
     found = [(name.encode(), str(row[name] or "").encode()) for name in COLUMNS]
     found = [(name, value) for name, value in found if value not in (b"", b"0")]
     flags = _whole(row["flags"]) & ~(ours | PASSING)
@@ -94,18 +96,18 @@ def kept_of(
 
 
 def numbers_in(kept: bytes) -> frozenset[bytes]:
-    """The variables that are numbers to OpenSIPS."""
+    """Return the names of the variables that OpenSIPS stores as integers."""
     return frozenset(name for name, _ in split(dict(split(kept)).get(NUMBERS, b"")))
 
 
 def contacts_in(kept: bytes) -> list[tuple[bytes, bytes]]:
-    """OpenSIPS' variables without which it complains."""
+    """Return the Contact variables that OpenSIPS requires in every row."""
     found = dict(split(kept)) if kept else {}
     return [(name, found.get(name, b"")) for name in CONTACTS]
 
 
 def added(row: dict[str, Any], kept: bytes, profiles: Sequence[tuple[bytes, bytes]]) -> None:
-    """Put what was kept back into a row."""
+    """Write the preserved OpenSIPS-only data back into a row."""
     found = dict(split(kept))
     for name in COLUMNS:
         value = found.get(name.encode())

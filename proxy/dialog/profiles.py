@@ -1,7 +1,7 @@
-"""Profiles: named sets of dialogs, with a value or without (OpenSIPS' dialog profiles).
+"""Dialog profiles, as in OpenSIPS: named sets of dialogs, optionally grouped by a value.
 
-Their size is the number of live dialogs in them, because they hold members and no counter. A peer's
-members are a number that it has said and that runs out when it is not said again.
+A profile stores its members rather than a counter, so its size always equals the number of live
+dialogs in it. A peer's members are a reported count that expires unless it is refreshed.
 """
 
 from __future__ import annotations
@@ -10,22 +10,22 @@ from proxy.errors import ProfileUnknown
 from proxy.limits.bounds import PROFILE_VALUE_BYTES
 from proxy.shm.profile_table import ProfileTable
 
-GATEWAY = b"gateway"  # the profile of the calls on each gateway: nobody has to declare it
-PARKED = b"parked"  # and that of who waits at a parking place
+GATEWAY = b"gateway"  # built-in profile of the calls on each gateway
+PARKED = b"parked"  # built-in profile of the calls in each parking slot
 UNDECLARED = (GATEWAY, PARKED)
-# Before the key of a gateway's profile: the calls that this node has brought there. Where nodes
-# divide the places on gateways, at most so many as its share (workers/clusterer/gateway_quotas.py), which
-# is told as places that others have, of MOST_PLACES.
+# Key prefix for the group of calls that this node has routed to a gateway. With cluster quotas, the
+# group is limited to this node's quota, which is stored as `MOST_PLACES` minus the channels
+# attributed to other nodes.
 PLACES = b"@"
 MOST_PLACES = 1 << 30
 
 _ON_A_GATEWAY = GATEWAY + b"\0"
-_PLACES = PLACES  # for what is compiled
+_PLACES = PLACES  # C constant for compiled code
 _MOST_PLACES = MOST_PLACES
 
 
 class Profiles:
-    """The declared profiles of this node over their shared table."""
+    """This node's declared dialog profiles, backed by the shared profile table."""
 
     def __init__(
         self,
@@ -35,7 +35,7 @@ class Profiles:
         divided: bool = False,
     ) -> None:
         self.table = table
-        self.divided = divided  # the places on gateways, between nodes
+        self.divided = divided  # gateway channels are divided among the nodes
         self.with_value = tuple(name.encode() for name in with_value)
         self.names = {name.encode(): True for name in with_value}
         self.names.update({name.encode(): False for name in no_value})
@@ -43,7 +43,7 @@ class Profiles:
             self.names.setdefault(name, True)
 
     def key(self, name: bytes, value: bytes) -> bytes:
-        """The key of a profile's group; ProfileUnknown when there is no such profile or value."""
+        """Return the table key for a profile and value; raise `ProfileUnknown` if invalid."""
         takes_value = self.names.get(name)
         if takes_value is None:
             raise ProfileUnknown(f"[dialog] declares no profile {name.decode('ascii', 'replace')}")
@@ -55,12 +55,15 @@ class Profiles:
         return name + b"\0" + value
 
     def enter(self, key: bytes, did: bytes, dialog_hash: int, limit: int, now: int) -> bool:
-        """Make a dialog of this node a member, unless there are `limit` already (0: any number)."""
+        """Add a local dialog to a profile group; return False if the group is at its limit.
+
+        A `limit` of 0 means unlimited.
+        """
         table = self.table
         if not self.divided or not key.startswith(_ON_A_GATEWAY):
             return table.join(key, did, dialog_hash, limit, now)
         place = _PLACES + key
-        if not table.has(place):  # without a limit, or this node has no share yet
+        if not table.has(place):  # the gateway has no limit, or this node has no quota yet
             return limit == 0 and table.join(key, did, dialog_hash, 0, now)
         if not table.join(place, did, dialog_hash, _MOST_PLACES if limit else 0, now):
             return False
@@ -73,19 +76,19 @@ class Profiles:
         return entered
 
     def leave(self, key: bytes, did: bytes, now: int) -> bool:
-        """End a membership of whosever dialog; False when there was none."""
+        """Remove any node's dialog from a profile group; return False if it was not a member."""
         if self.divided and key.startswith(_ON_A_GATEWAY):
             self.table.leave(_PLACES + key, did, now)
         return self.table.leave(key, did, now)
 
     def size(self, name: bytes, value: bytes | None, now: int) -> int:
-        """How many dialogs are in it; without a value in all values together."""
+        """Return the number of dialogs in a profile; without `value`, the total of all values."""
         if not value and self.names.get(name):
             return sum(own + others for _, own, others in self.table.counts(name + b"\0", now))
         return self.table.size(self.key(name, value or b""), now)
 
     def values(self, name: bytes, now: int) -> list[tuple[bytes, int]]:
-        """Every value with its size; of a profile without value one row, its value empty."""
+        """Return (value, size) pairs of a profile; one without values has one empty value."""
         if name not in self.names:
             raise ProfileUnknown(f"[dialog] declares no profile {name.decode('ascii', 'replace')}")
         return [
@@ -94,17 +97,17 @@ class Profiles:
         ]
 
     def members(self, name: bytes, value: bytes) -> list[bytes]:
-        """The ids, 16 bytes each, of the dialogs of this node that are in it."""
+        """Return the 16-byte IDs of this node's dialogs in a profile."""
         return self.table.list_members(self.key(name, value))
 
 
 def place_of(gateway: bytes) -> bytes:
-    """The key of the group of this node's calls on a gateway whose places are divided."""
+    """Return the key of the group that counts this node's calls against its gateway quota."""
     return PLACES + _ON_A_GATEWAY + gateway
 
 
 def share_of(table: ProfileTable, gateway: bytes, now: int) -> int | None:
-    """How many calls this node may bring to a gateway; None: as many as all nodes together."""
+    """Return this node's call quota for a gateway, or None if only the shared limit applies."""
     place = place_of(gateway)
     if not table.has(place):
         return None

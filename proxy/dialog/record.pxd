@@ -9,7 +9,7 @@ from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize
 from libc.string cimport memcpy
 
 cdef inline bytes joined(bytes one, bytes other):
-    """Two texts with a NUL between them."""
+    """Concatenate two byte strings with a NUL between them."""
     cdef Py_ssize_t size = len(one)
     cdef bytes made = PyBytes_FromStringAndSize(NULL, size + 1 + len(other))
     cdef char *p = PyBytes_AS_STRING(made)

@@ -1,4 +1,7 @@
-"""The bytes of one dialog's record, read and patched in place (layout.py says where what is)."""
+"""Functions that read and modify an encoded dialog record without decoding it.
+
+layout.py defines the offsets.
+"""
 
 from __future__ import annotations
 
@@ -47,7 +50,7 @@ if not cython.compiled:
     from proxy.sip.draft import put_bytes
 
     def joined(one: bytes, other: bytes) -> bytes:
-        """Two texts with a NUL between them."""
+        """Concatenate two byte strings with a NUL between them."""
         return one + b"\0" + other
 
 
@@ -59,23 +62,23 @@ LAST_STATE = int(max(DialogState))
 LONGEST_STRING = 0xFFFF
 HEX = b"0123456789abcdef"
 NO_SDP = b""
-DID_TEXT = 32  # bytes that the text of a did may have
+DID_TEXT = 32  # maximum length of a dialog ID as text
 
 
 def key_of(call_id: bytes, caller_tag: bytes) -> bytes:
-    """The key of the dialogs that one caller's INVITE has set up."""
+    """Return the dialog table key for a Call-ID and the caller's tag."""
     return joined(call_id, caller_tag)
 
 
 def units_of(state: int) -> int:
-    """What a record in a state counts for in the table's gauges."""
+    """Return the weight that a record in `state` adds to the table's dialog gauges."""
     if state in (CONFIRMED, CONFIRMED_NA):
         return UNITS_ACTIVE
     return UNITS_EARLY if state == EARLY else 0
 
 
 def is_sound(payload: bytes) -> bool:
-    """Whether every length and offset of a record lies inside it."""
+    """Return True if all lengths and offsets in an encoded dialog record are within it."""
     p = payload
     size = len(payload)
     if size < HEAD or p[0] != FORMAT or get_u32(p, AT_LENGTH) != size:
@@ -86,7 +89,8 @@ def is_sound(payload: bytes) -> bool:
     end = strings
     for field in range(LATER):
         end += get_u16(p, AT_LENGTHS + 2 * field)
-    if end > size or end + get_u16(p, AT_LENGTHS + 2 * LATER) > size > HEAD:  # buried by 0.1.0
+    # a tombstone from 0.1.0 keeps this length without the data
+    if end > size or end + get_u16(p, AT_LENGTHS + 2 * LATER) > size > HEAD:
         return False
     at = HEAD
     while at < strings:
@@ -100,16 +104,16 @@ def is_sound(payload: bytes) -> bool:
 
 
 def did_of(payload: bytes) -> bytes:
-    """The 16 bytes that name the dialog everywhere and for ever."""
+    """Return the 16-byte, globally unique dialog ID of an encoded record."""
     p = payload
     return p[AT_DID:DID_END]
 
 
 def did_text(payload: bytes) -> bytes:
-    """The did as it travels in Record-Route.
+    """Return the dialog ID as it appears in Record-Route.
 
-    Both halves of OpenSIPS' `dlg_id` in hex, the lowest digit first: it finds the call by them. Of
-    a call that 0.1.0 has set up: node, epoch and counter.
+    It consists of both halves of OpenSIPS' `dlg_id` in hex, lowest digit first, so that OpenSIPS
+    can find the call. For a call created by version 0.1.0 it is the node, epoch and counter.
     """
     half = cython.declare(cython.uint, 0)
     p = payload
@@ -143,7 +147,7 @@ def did_text(payload: bytes) -> bytes:
 
 
 def put_hex(p: bytearray, end: int, value: int) -> int:
-    """Write a number in hex so that it ends before `end`; where it begins."""
+    """Write `value` in hex so that it ends before offset `end`; return its start offset."""
     digits = HEX
     while True:
         end -= 1
@@ -154,7 +158,7 @@ def put_hex(p: bytearray, end: int, value: int) -> int:
 
 
 def string(payload: bytes, field: int) -> bytes:
-    """String number `field` of the dialog itself."""
+    """Return the dialog-level string with index `field` from an encoded record."""
     p = payload
     start = HEAD + p[AT_LEGS] * LEG
     for before in range(field):
@@ -164,7 +168,7 @@ def string(payload: bytes, field: int) -> bytes:
 
 
 def leg_string(payload: bytes, leg: int, field: int) -> bytes:
-    """String number `field` of the leg whose header is at `leg`."""
+    """Return the string with index `field` of the leg whose header is at offset `leg`."""
     p = payload
     start = HEAD + p[AT_LEGS] * LEG + get_u32(p, leg + LEG_AT_STRINGS)
     for before in range(field):
@@ -173,7 +177,7 @@ def leg_string(payload: bytes, leg: int, field: int) -> bytes:
 
 
 def find_leg(payload: bytes, tag: bytes) -> int:
-    """Where the header of the callee leg with this tag is, or -1."""
+    """Return the offset of the header of the callee leg with this tag, or -1."""
     p = payload
     t = tag
     length = len(tag)
@@ -203,7 +207,7 @@ def begin(
     branch: int,
     strings: tuple[bytes, ...],
 ) -> bytes:
-    """The record of an INVITE that is about to be sent on; its strings in the layout's order."""
+    """Return a new encoded record for an INVITE; `strings` must be in layout order."""
     size = HEAD + checked_lengths(strings)
     record = blank(size)
     p = record
@@ -242,7 +246,7 @@ def with_leg(
     destination: bytes,
     reached: bytes,
 ) -> bytes:
-    """The record with one more callee."""
+    """Return a copy of an encoded record with one more callee leg."""
     grown = grown_by_leg(
         payload, state, cseq, answered_ms, tag, contact, routes, socket, destination, reached
     )
@@ -261,7 +265,7 @@ def grown_by_leg(
     destination: bytes,
     reached: bytes,
 ) -> bytearray:
-    """The same, to be changed further."""
+    """Return a mutable copy of an encoded record with one more callee leg."""
     p = payload
     legs = p[AT_LEGS]
     leg = HEAD + legs * LEG
@@ -290,7 +294,7 @@ def grown_by_leg(
 
 
 def with_string(payload: bytes, field: int, value: bytes) -> bytes:
-    """The record with one string of the dialog itself replaced."""
+    """Return a copy of an encoded record with one dialog-level string replaced."""
     p = payload
     start = HEAD + p[AT_LEGS] * LEG
     for before in range(field):
@@ -299,7 +303,7 @@ def with_string(payload: bytes, field: int, value: bytes) -> bytes:
 
 
 def with_leg_string(payload: bytes, leg: int, field: int, value: bytes) -> bytes:
-    """The record with one string of a leg replaced."""
+    """Return a copy of an encoded record with one string of a leg replaced."""
     p = payload
     start = HEAD + p[AT_LEGS] * LEG + get_u32(p, leg + LEG_AT_STRINGS)
     for before in range(field):
@@ -308,7 +312,7 @@ def with_leg_string(payload: bytes, leg: int, field: int, value: bytes) -> bytes
 
 
 def _replaced(payload: bytes, length_at: int, start: int, value: bytes) -> bytes:
-    """Another string of another length; the strings of later legs move."""
+    """Return a copy of a record with one string replaced and later leg offsets adjusted."""
     p = payload
     old = get_u16(p, length_at)
     size = len(payload)
@@ -323,7 +327,7 @@ def _replaced(payload: bytes, length_at: int, start: int, value: bytes) -> bytes
     strings = HEAD + p[AT_LEGS] * LEG
     at = HEAD
     while at < strings:
-        if length_at < at:  # strings stand in the order of their lengths
+        if length_at < at:  # strings are stored in the same order as their length fields
             offset = get_u32(p, at + LEG_AT_STRINGS)
             put_u32(q, at + LEG_AT_STRINGS, offset + length - old)
         at += LEG
@@ -331,7 +335,7 @@ def _replaced(payload: bytes, length_at: int, start: int, value: bytes) -> bytes
 
 
 def checked_lengths(strings: tuple[bytes, ...]) -> int:
-    """The length of some strings together, each of which a record can hold."""
+    """Return the total length of `strings`; raise `CorruptRecord` if one is too long."""
     size = 0
     for text in strings:
         size += len(text)
@@ -342,7 +346,7 @@ def checked_lengths(strings: tuple[bytes, ...]) -> int:
 
 
 def checked_length(text: bytes) -> int:
-    """The length of a string that a record can hold."""
+    """Return the length of `text`; raise `CorruptRecord` if it exceeds 65535 bytes."""
     length = len(text)
     if length > LONGEST_STRING:
         raise CorruptRecord("a string of a dialog is longer than 65535 bytes")
@@ -350,7 +354,7 @@ def checked_length(text: bytes) -> int:
 
 
 def end_all(draft: bytearray, reason: int, ended_ms: int) -> None:
-    """A call has ended, and with it every callee that had not, whoever still rings included."""
+    """Mark a call as ended, together with all its remaining legs, including ringing ones."""
     p = draft
     at = HEAD
     while at < HEAD + p[AT_LEGS] * LEG:

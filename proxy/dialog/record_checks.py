@@ -1,7 +1,8 @@
-"""Whether a record that came from elsewhere, a peer or a database, can be one of ours.
+"""Validation of dialog records that come from a peer or a database.
 
-What `is_sound` says of lengths and offsets is enough for what this node wrote. Of what others say,
-texts get into messages and numbers into sums: nothing may be in it that we would not have written.
+`is_sound` checks only lengths and offsets, which is enough for records that this node wrote.
+Strings from other sources end up in SIP messages and their numbers in arithmetic, so a record may
+contain nothing that sipherd would not have written.
 """
 
 from __future__ import annotations
@@ -57,12 +58,12 @@ if not cython.compiled:
     from proxy.shm.words import get_u16, get_u32, get_u64
 
 LAST_REASON = int(max(EndReason))
-LAST_MOMENT = 0xFFFFFFFF * 1000  # milliseconds; until then seconds fit into 32 bits
+LAST_MOMENT = 0xFFFFFFFF * 1000  # the latest time whose seconds fit into 32 bits
 HOST_PORT_BYTES = 64
-PAIR_OVERHEAD = 3  # bytes of a list for each pair beside name and value
+PAIR_OVERHEAD = 3  # bytes per list entry in addition to the name and value
 ALL_VARIABLES = DIALOG_VARIABLES_LISTED
 ALL_PROFILES = DIALOG_PROFILES * (PAIR_OVERHEAD + PROFILE_NAME_BYTES + PROFILE_VALUE_BYTES)
-# How long each string may be, in the layout's order.
+# Maximum length of each string, in layout order.
 MOST = (
     DIALOG_URI_BYTES,
     DIALOG_URI_BYTES,
@@ -90,7 +91,7 @@ MOST_OF_LEG = (
 
 HIGHEST_CSEQ = CSEQ
 LONGEST_NAME = 0xFF
-LATER_BYTES = 0xFFFF  # what a later version makes of them is its own business
+LATER_BYTES = 0xFFFF  # the content of extension fields is not validated
 NUMBERS = (
     LEG_CSEQ,
     LEG_CALLER_CSEQ,
@@ -105,12 +106,12 @@ DELETE = 0x7F
 
 
 def is_plausible(key: bytes, payload: bytes) -> bool:
-    """Whether key and record can have been made by a node of ours."""
+    """Return True if a dialog key and record could have been created by a sipherd node."""
     return is_plausible_key(key) and is_plausible_record(payload)
 
 
 def is_plausible_key(key: bytes) -> bool:
-    """Call-ID and tag, and perhaps a did: none of them with a control character."""
+    """Return True if `key` is a Call-ID, a tag and an optional dialog ID, all printable."""
     parts = key.split(b"\0")
     if not 2 <= len(parts) <= 3 or len(parts[1]) > TAG_BYTES:
         return False
@@ -121,8 +122,7 @@ def is_plausible_key(key: bytes) -> bool:
 
 
 def is_plausible_record(payload: bytes) -> bool:
-    """Whether a record is sound, its texts can stand in messages, and its numbers can be reckoned
-    with."""
+    """Return True if a record is well formed, with header-safe strings and in-range numbers."""
     if not is_sound(payload):
         return False
     p = payload
@@ -153,7 +153,7 @@ def is_plausible_record(payload: bytes) -> bool:
     leg = HEAD
     while leg < HEAD + legs * LEG and _is_plausible_leg(payload, leg):
         start = HEAD + legs * LEG + get_u32(p, leg + LEG_AT_STRINGS)
-        if start < end:  # among others: a change of those would spoil its place
+        if start < end:  # overlapping strings would be corrupted by a later change
             return False
         end = start
         for field in range(LEG_LATER + 1):
@@ -184,7 +184,7 @@ def _is_plausible_leg(payload: bytes, leg: int) -> bool:
 
 
 def _are_moments(payload: bytes, at: int, count: int) -> bool:
-    """Whether numbers of milliseconds since 1970 are moments that seconds can be made of."""
+    """Return True if `count` millisecond timestamps at offset `at` fit into 32-bit seconds."""
     while count > 0 and get_u64(payload, at) <= LAST_MOMENT:
         count -= 1
         at += 8
@@ -192,7 +192,7 @@ def _are_moments(payload: bytes, at: int, count: int) -> bool:
 
 
 def is_text(payload: bytes, start: int, end: int) -> bool:
-    """Whether a part of a record may get into a header: no control character, a tab excepted."""
+    """Return True if a byte range is safe in a header: no control characters except tab."""
     p = payload
     for index in range(start, end):
         if (p[index] < SPACE and p[index] != TAB) or p[index] == DELETE:

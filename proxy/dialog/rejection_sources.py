@@ -1,4 +1,7 @@
-"""Who may refuse a call, in the words of its record; docs/dialogs.md says what they mean."""
+"""Values of the CDR field `refused_by`: the sources of a call's rejection.
+
+docs/dialogs.md explains each value.
+"""
 
 from typing import Final
 
@@ -25,4 +28,4 @@ KINDS: Final = (
     *(PHONE, GATEWAY, SERVER, NO_ANSWER, NO_PHONE, NO_GATEWAY, LIMIT, PIPE, PASSWORD, OTHER_USER),
     *(DATABASE, OVERLOAD, MEDIA, REQUEST, FAULT, POLICY, FORBIDDEN_TARGET),
 )
-CALLEES: Final = (PHONE, GATEWAY, SERVER)  # the others are this server's own
+CALLEES: Final = (PHONE, GATEWAY, SERVER)  # all other rejections come from this server

@@ -1,32 +1,28 @@
-"""What two nodes make of the dialogs of one INVITE: of two records the one that knows more (R11).
+"""Merging of dialog records between cluster nodes: the more advanced record wins (R11).
 
-A record travels as it is stored (layout.py): nothing in it belongs to one node alone. One that has
-ended for good is buried: its head stays, so that nobody takes the call for a live one or writes its
-call detail record again, until no node can be without that news.
+A record (table 2) is replicated byte for byte as it is stored, because nothing in it is node-local.
+It counts as one part. Its version and its owner, the node that changed it last, serve as version
+and origin.
 
-Of two records under one key that of the later INVITE wins; a did has one moment of creation. Of
-one INVITE that wins which says most for certain: that the call detail record has been written, that
-it is about to be, that somebody has answered. What is left is decided by version and node, as
-everywhere. So a node that was cut off while it rang cannot unmake the call that another one has
-connected.
+A dialog that has finally ended becomes a tombstone: a 120-byte header in state 5 with the flags
+`SEALED` and `WRITTEN`, no legs and empty strings. It stays until every node has it, so that no node
+treats the call as live or writes its CDR again. A record in state 5 without `WRITTEN` also counts
+as dead in the digests, but is not pruned.
 
-*Dialogs* (table 2): the record as the table stores it (`proxy/dialog/layout.py`), byte for byte;
-its version and its owner, the node that changed it last, are the version and the origin. It is
-one part. A tombstone is a record in state 5 with the flags SEALED and WRITTEN, no legs and empty
-strings: 120 bytes. A record in state 5 without WRITTEN counts among the dead as well, and stays.
+Of two records with the same key, the later INVITE wins: the higher creation time, then the higher
+dialog ID as bytes. A new INVITE that replaces an old record is given a higher creation time; for
+one dialog ID the time never changes.
 
-Of two dialogs under one key that of the later INVITE wins: the higher created, then the higher
-did, as bytes. Of one INVITE that with WRITTEN, then with SEALED, then the answered one; then
-version, owner and bytes decide as everywhere. None of these is ever taken back, so this is an
-order as good as that of versions (`tests/unit/dialog/test_replica.py`), and a node that was cut
-off while a call rang and gave it up there cannot unmake the call that another one has seen
-answered. Who puts a new INVITE in the place of an old record gives it a higher created; under one
-did it stays what it was.
+For the same INVITE, the record whose CDR is written wins, then the one whose CDR is being written,
+then the answered one. After that, version, owner and bytes decide as in other tables. None of these
+facts is ever undone, so the order is as consistent as that of versions
+(`tests/unit/dialog/test_replica.py`). A node that was partitioned while a call rang, and gave it
+up, cannot undo the answer that another node has seen.
 
-Where nodes share an address, two may have taken one INVITE: these dids have the same number, and
-count as one. One where a callee rings wins over one where nobody was heard. Only the loser may know
-of the ACK or BYE of a callee. Then what becomes of both has the winner's version, and the callee as
-it is in the loser.
+With anycast, two nodes may both have handled one INVITE. Their dialog IDs then have the same number
+and count as one call, and a ringing record wins over one without any response. If only the losing
+record knows of a callee's ACK or BYE, the result has the winner's version and the loser's state for
+that leg.
 """
 
 from __future__ import annotations
@@ -93,13 +89,13 @@ EARLY = int(DialogState.EARLY)
 CONFIRMED_NA = int(DialogState.CONFIRMED_NA)
 CONFIRMED = int(DialogState.CONFIRMED)
 DELETED = int(DialogState.DELETED)
-KEPT_S = 5  # what two nodes together know has ended stays so long, for late messages
+KEPT_S = 5  # how long a call that ends through a merge is kept, for late messages
 NO_DUE = NEVER
 CLOSED = SEALED | WRITTEN
 
 
 def buried(payload: bytes) -> bytearray:
-    """The draft of what stays of an ended dialog: which it was, and that nothing is left to do."""
+    """Return a mutable tombstone for an ended dialog: only its header, marked as finished."""
     draft = bytearray(payload[:HEAD])
     p = draft
     p[AT_LEGS] = 0
@@ -113,13 +109,13 @@ def buried(payload: bytes) -> bytearray:
 
 
 def is_buried(payload: bytes) -> bool:
-    """Whether nothing is left to do for a dialog but to remember that it has ended."""
+    """Return True if a record is a tombstone: the dialog has ended and its CDR is written."""
     p = payload
     return p[AT_STATE] == DELETED and get_u32(p, AT_FLAGS) & WRITTEN != 0
 
 
 def is_newer(theirs: bytes, ours: bytes) -> bool:
-    """Whether their record of a key wins over ours."""
+    """Return True if the peer's record `theirs` wins over the local record `ours`."""
     did = did_of(theirs)
     our_did = did_of(ours)
     if did == our_did or not are_one_call(theirs, ours):
@@ -147,7 +143,7 @@ def is_newer(theirs: bytes, ours: bytes) -> bool:
 
 
 def are_one_call(theirs: bytes, ours: bytes) -> bool:
-    """Whether two records have one did, or the number that two nodes gave one INVITE."""
+    """Return True if two records belong to the same INVITE, even if two nodes handled it."""
     number = get_u64(theirs, AT_DID)
     if number != get_u64(ours, AT_DID):
         return False
@@ -155,7 +151,7 @@ def are_one_call(theirs: bytes, ours: bytes) -> bool:
 
 
 def certainty(payload: bytes) -> int:
-    """How much is certain of a dialog: none of it is ever taken back by the node that said it."""
+    """Return a rank for a dialog's irreversible progress: answered, CDR started, CDR written."""
     flags = get_u32(payload, AT_FLAGS)
     known = 4 if flags & WRITTEN else 0
     if flags & SEALED:
@@ -164,11 +160,11 @@ def certainty(payload: bytes) -> int:
 
 
 def with_ends(winner: bytes, loser: bytes) -> bytes:
-    """The winner; a callee goes on in it only as far as in the other record.
+    """Return the winning record, updated with any ACK or BYE that only the loser has seen.
 
-    Messages of one call may come to different nodes within milliseconds. Who has heard the ACK or
-    the BYE may have the lower version, because of its clock, or because the other one has changed
-    something else since.
+    Messages of one call can reach different nodes within milliseconds. The node that saw the ACK or
+    BYE may have the lower version, because of its clock or because the other node made a later
+    change.
     """
     p = loser
     if winner[AT_STATE] == DELETED or p[AT_LEGS] == 0 or not are_one_call(winner, loser):
@@ -192,9 +188,9 @@ def with_ends(winner: bytes, loser: bytes) -> bytes:
 
 
 def with_hung_up(winner: bytes, loser: bytes) -> bytes:
-    """The winner, with those callees of the other record that it lacks and that have a BYE.
+    """Return the winner plus the legs that only the loser has and that have seen a BYE.
 
-    The answer of such a callee may still be on its way to the winner's node.
+    The 2xx of such a leg may still be on its way to the winner's node.
     """
     p = loser
     at = HEAD
@@ -222,9 +218,9 @@ def with_hung_up(winner: bytes, loser: bytes) -> bytes:
 
 
 def has_gone_on(w: bytes, leg: int, p: bytes, at: int) -> bool:
-    """Whether a callee is further in the other record, at `at`.
+    """Return True if the leg at `at` in record `p` is further advanced than `leg` in `w`.
 
-    One who has been hung up on stays so; else that holds which follows the later answer.
+    A leg that has seen a BYE stays ended. Otherwise the state after the later answer wins.
     """
     state = w[leg + LEG_STATE]
     if state == EARLY:
@@ -232,15 +228,15 @@ def has_gone_on(w: bytes, leg: int, p: bytes, at: int) -> bool:
     if state not in (CONFIRMED_NA, CONFIRMED):
         return False
     if p[at + LEG_FLAGS] & LEG_HAS_BYE and p[at + LEG_STATE] in (EARLY, DELETED):
-        return True  # where it rings, they had heard of the BYE and not of the answer
+        return True  # if the leg is early, that node saw the BYE but not the 2xx
     answered = get_u64(p, at + LEG_ANSWERED)
     return p[at + LEG_STATE] > state and 0 < get_u64(w, leg + LEG_ANSWERED) <= answered
 
 
 def copy_end(draft: bytearray, leg: int, p: bytes, at: int) -> int:
-    """Let a callee be as far as in another record."""
+    """Copy a leg's state, BYE flag, end time and end reason from record `p` into `draft`."""
     state = p[at + LEG_STATE]
-    if draft[leg + LEG_STATE] != EARLY:  # that one waits for its answer
+    if draft[leg + LEG_STATE] != EARLY:  # an early leg still waits for its 2xx
         draft[leg + LEG_STATE] = DELETED if state == EARLY else state
     draft[leg + LEG_FLAGS] |= p[at + LEG_FLAGS] & LEG_HAS_BYE
     put_u64(draft, leg + LEG_ENDED, get_u64(p, at + LEG_ENDED))
@@ -249,7 +245,7 @@ def copy_end(draft: bytearray, leg: int, p: bytes, at: int) -> int:
 
 
 def settle(draft: bytearray) -> int:
-    """Let the whole be as far as its callees are: it has ended with the last that had answered."""
+    """Derive a call's state from its legs: it ends with the last leg that was answered."""
     p = draft
     if not get_u64(p, AT_ANSWERED):
         return 0
@@ -272,14 +268,14 @@ def settle(draft: bytearray) -> int:
 
 
 class DialogCodec(RecordCodec):
-    """How the records of the dialog table are read and merged between nodes."""
+    """Codec that validates and merges dialog records for replication."""
 
     def names(self, key: bytes) -> bool:
-        """Whether these bytes can be Call-ID and tag."""
+        """Return True if `key` is a valid dialog key (Call-ID and tag)."""
         return is_plausible_key(key)
 
     def sound(self, body: bytes) -> bool:
-        """Whether these bytes can be a record; what is buried has an end and nothing else."""
+        """Return True if `body` is a valid dialog record or a header-only tombstone."""
         if not is_plausible_record(body) or get_u64(body, AT_VERSION) == 0:
             return False
         if get_u16(body, AT_OWNER) == 0 or get_u16(body, AT_NODE) == 0:
@@ -290,11 +286,11 @@ class DialogCodec(RecordCodec):
         return flags & SEALED == 0 or body[AT_STATE] == DELETED
 
     def newest(self, body: bytes) -> int:
-        """The version."""
+        """Return the record's version."""
         return get_u64(body, AT_VERSION)
 
     def look(self, body: bytes) -> int:
-        """What is live in it, and what has ended."""
+        """Store the fingerprint in `RecordCodec.live`, or in `RecordCodec.dead` if ended."""
         told = crc32(body)
         version = get_u64(body, AT_VERSION)
         stamp = mix(mix(version ^ told) ^ get_u16(body, AT_OWNER) ^ told)
@@ -304,14 +300,14 @@ class DialogCodec(RecordCodec):
         return 0
 
     def merge(self, ours: bytes, theirs: bytes) -> bytes:
-        """The winner, with what only the other one knows of who has hung up."""
+        """Return the winning record, updated with any ACK or BYE that only the other has seen."""
         if is_newer(theirs, ours):
             return with_ends(theirs, ours)
         return with_ends(ours, theirs)
 
     def prune(self, body: bytes, me: int, now_s: int, grace_s: int, before: int) -> bytes | None:
-        """The record, or None when it is buried and every node knows.
+        """Return `body`, or None if it is a tombstone that every node has.
 
-        A call whose lifetime is over is not dropped but ended, by the node that acts for it.
+        A call whose lifetime has expired is not dropped here; the active node ends it.
         """
         return None if is_buried(body) and get_u64(body, AT_VERSION) < before else body

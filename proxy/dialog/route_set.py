@@ -1,4 +1,4 @@
-"""Route sets and remote targets as a proxy in the middle sees them (RFC 3261 §12.1, §16.12.1)."""
+"""Extraction of route sets and remote targets at a proxy (RFC 3261 §12.1, §16.12.1)."""
 
 from __future__ import annotations
 
@@ -12,12 +12,13 @@ from proxy.sip.message import Message
 if not cython.compiled:
     from proxy.sip.grammar import URI, cut, find_byte, same_text, span_uri
 
-COOKIE_BYTES = len(";k=0123456789abcdef")  # between a did and the end of our Record-Route
+# length between the dialog ID and the end of our Record-Route URI
+COOKIE_BYTES = len(";k=0123456789abcdef")
 DID_IS = b";did="
 
 
 def target_of(message: Message) -> bytes:
-    """The remote target that a message's Contact gives; nothing when it gives none to use."""
+    """Return the remote target URI in a message's Contact, or empty bytes if unusable."""
     index = message.first_of(CONTACT)
     if index < 0:
         return b""
@@ -29,14 +30,14 @@ def target_of(message: Message) -> bytes:
         and data[end] == ord(">")
         and span_uri(data, start, end, URI) == end
     ):
-        uri = cut(data, start, end)  # nothing but <sip:...>: nearly always
+        uri = cut(data, start, end)  # the common case: a bare <sip:...>
     else:
         uri = contact_uri(message.value(index))
     return uri if len(uri) <= DIALOG_CONTACT_BYTES else b""
 
 
 def names_target(message: Message, uri: bytes) -> bool:
-    """Whether a message's Contact is nothing but this URI in brackets: often, and seen quickly."""
+    """Return True if a message's Contact is exactly `<uri>`; a fast check for a common case."""
     index = message.first_of(CONTACT)
     if index < 0:
         return False
@@ -49,18 +50,18 @@ def names_target(message: Message, uri: bytes) -> bool:
 
 
 def routes_to_caller(request: Message) -> bytes:
-    """The Route from us to the caller: the Record-Route that its INVITE came with, as it stands."""
+    """Return the route set towards the caller: the INVITE's Record-Route values, in order."""
     if not request.has(RECORD_ROUTE):
         return b""
     return bounded(request.values(RECORD_ROUTE))
 
 
 def routes_to_callee(response: Message, did: bytes) -> bytes:
-    """The Route from us to the callee: what was put above our own Record-Route, backwards."""
+    """Return the route set towards the callee: the Record-Routes above ours, reversed."""
     first = response.first_of(RECORD_ROUTE)
     if first < 0:
         return b""
-    if is_ours(response, first, did):  # nearly always
+    if is_ours(response, first, did):  # the common case
         return b""
     ours = b";did=" + did
     above: list[bytes] = []
@@ -73,7 +74,7 @@ def routes_to_callee(response: Message, did: bytes) -> bytes:
 
 
 def is_ours(response: Message, first: int, did: bytes) -> bool:
-    """Whether the first value of a line is our Record-Route, written as we write one."""
+    """Return True if the first value of header number `first` is our own Record-Route."""
     data = response.data
     start = response.value_start[first]
     end = find_byte(data, start, response.value_end[first], ord(">")) - COOKIE_BYTES
@@ -82,6 +83,6 @@ def is_ours(response: Message, first: int, did: bytes) -> bool:
 
 
 def bounded(values: list[bytes]) -> bytes:
-    """Route values as one line, if that is not too long to be kept."""
+    """Join Route values with commas; return empty bytes if the result is too long to store."""
     line = b", ".join(values)
     return line if len(line) <= DIALOG_ROUTES_BYTES else b""

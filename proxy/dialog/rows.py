@@ -1,9 +1,9 @@
-"""Dialogs as rows of OpenSIPS' `dialog`, version 12, and back.
+"""Conversion between dialog records and rows of OpenSIPS' `dialog` table, version 12.
 
-OpenSIPS has a row for a caller and one callee. What its columns have no room for (other callees,
-session descriptions, numbers behind our own requests) is in `vars`, beside the policy's variables
-and in their form: first `_v`, the version at a fixed place so that SQL can compare it, then
-`_sipherd`, the record itself. A column that somebody has changed since counts more than that.
+An OpenSIPS row describes a caller and one callee. Data without a column (other callees, SDP, CSeq
+shifts) goes into `vars`, in the same format as the policy's variables: first `_v`, the version, at
+a fixed offset so that SQL can compare it, then `_sipherd`, the encoded record. A column that
+another program has changed since takes precedence over the encoded record.
 """
 
 from __future__ import annotations
@@ -35,18 +35,19 @@ from proxy.sip.socket_names import socket_name, socket_reach
 
 Row = dict[str, Any]
 
-MARK: Final = b"_v#1#"  # how vars begins in a row that this program wrote
-FORMER_MARK: Final = b"_v#"  # and 0.1.0
+MARK: Final = b"_v#1#"  # prefix of `vars` in a row written by sipherd
+FORMER_MARK: Final = b"_v#"  # the prefix used by version 0.1.0
 VERSION: Final = b"_v"
 HEX: Final = b"0123456789abcdefABCDEF"
 RECORD: Final = b"_sipherd"
-END_HEADERS: Final = b"end_headers"  # lines for a BYE: not from a place where anybody may write
+# extra headers for a BYE; not accepted from the database, which others can write
+END_HEADERS: Final = b"end_headers"
 RESERVED: Final = OWN | {VERSION, RECORD, KEPT}
 HIDDEN: Final = RESERVED | {END_HEADERS}
-VARS_BYTES: Final = 65_535  # of a BLOB
+VARS_BYTES: Final = 65_535  # capacity of a BLOB column
 U32: Final = 0xFFFF_FFFF
 STORED: Final = (DialogState.CONFIRMED_NA, DialogState.CONFIRMED)
-FLAGS: Final = {  # OpenSIPS' bit in the column `flags`: ours
+FLAGS: Final = {  # OpenSIPS' bit in the `flags` column -> our flag
     1 << 3: at.BYE_ON_TIMEOUT,
     1 << 5: at.PING_CALLER,
     1 << 6: at.PING_CALLEE,
@@ -57,8 +58,8 @@ FLAGS: Final = {  # OpenSIPS' bit in the column `flags`: ours
     1 << 17: at.RACE,
 }
 ALL_FLAGS: Final = sum(FLAGS.values())
-# Begun, and session descriptions are seen: else OpenSIPS looks for some in the answer to a BYE,
-# for a call that it has just forgotten.
+# OpenSIPS' flags for "started" and "SDP seen". Without them it looks for SDP in the response to a
+# BYE, for a call that it has just deleted.
 ENGAGED: Final = 1 << 4 | 1 << 13 | 1 << 14
 THEIR_FLAGS: Final = sum(FLAGS) | ENGAGED
 PINGED_BY_THEM: Final = 1 << 11 | 1 << 12
@@ -80,13 +81,13 @@ WIDTHS: Final = {
 
 
 def main_leg(record: DialogRecord) -> Leg:
-    """The callee that the row is about: the first that is up, or the first there is."""
+    """Return the callee leg that a row describes: the first confirmed one, else the first."""
     up = (leg for leg in record.callees if leg.is_confirmed)
     return next(up, record.callees[0] if record.callees else Leg())
 
 
 def dialog_row(record: DialogRecord) -> Row:
-    """The row of a dialog that is up; CorruptRecord when it is too large for one."""
+    """Return the database row for an answered dialog; raise `CorruptRecord` if too large."""
     leg = main_leg(record)
     row = {
         "dlg_id": record.db_id,
@@ -97,7 +98,7 @@ def dialog_row(record: DialogRecord) -> Row:
         "to_tag": _fitting("to_tag", leg.tag),
         "mangled_from_uri": _fitting("from_uri", record.mangled_from_uri) or None,
         "mangled_to_uri": _fitting("to_uri", record.mangled_to_uri) or None,
-        # of each side the last CSeq that was sent to it
+        # for each party, the last CSeq sent to it
         "caller_cseq": str(leg.cseq),
         "callee_cseq": str(leg.caller_cseq),
         "caller_ping_cseq": leg.caller_generated,
@@ -126,7 +127,10 @@ def dialog_row(record: DialogRecord) -> Row:
 
 
 def plain_row(row: Row) -> Row:
-    """A row for a database that refuses other characters than ASCII; `vars` has them all."""
+    """Return an ASCII-only copy of a row, for databases that reject other characters.
+
+    The original text is preserved in `vars`.
+    """
     return {
         name: value.encode("ascii", "replace").decode() if isinstance(value, str) else value
         for name, value in row.items()
@@ -134,7 +138,7 @@ def plain_row(row: Row) -> Row:
 
 
 def version_of(row: Mapping[str, Any]) -> int:
-    """The version in a row's vars; 0 for rows that others wrote, or have written anew."""
+    """Return the version at the start of a row's `vars`, or 0 if another program wrote it."""
     blob = _bytes(row["vars"])
     for mark in (MARK, FORMER_MARK):
         digits = blob[len(mark) : len(mark) + 16]
@@ -144,17 +148,20 @@ def version_of(row: Mapping[str, Any]) -> int:
 
 
 def basis_of(row: Mapping[str, Any]) -> int:
-    """The version that others have changed, wherever they put it; 0 when they have dropped it."""
+    """Return the version variable from anywhere in `vars`, or 0 if it was removed.
+
+    It identifies the version on which another program based its change.
+    """
     digits = dict(split(_bytes(row["vars"]))).get(VERSION, b"")
     return 0 if len(digits) != 16 or digits.strip(HEX) else int(digits, 16)
 
 
 def read_row(row: Mapping[str, Any], known: DialogRecord | None = None) -> DialogRecord:
-    """The dialog of a row, ours or OpenSIPS'; its version is 0 when others have changed it.
+    """Return the dialog record for a row written by sipherd or OpenSIPS.
 
-    `known` is what this node has of it: OpenSIPS empties `vars` and `profiles` at times, and goes
-    on with what it knows. CorruptRecord when there is no dialog in a row, or a text that must not
-    get into a message.
+    The record's version is 0 if another program has changed the row. `known` is this node's current
+    record, needed because OpenSIPS sometimes empties `vars` and `profiles`. Raise `CorruptRecord`
+    if the row is not a valid dialog or contains text that is unsafe in a SIP message.
     """
     listed = list(typed(_bytes(row["vars"])))
     texts = {name: value for name, _, value in listed}
@@ -185,7 +192,7 @@ def read_row(row: Mapping[str, Any], known: DialogRecord | None = None) -> Dialo
 
 
 def _own(text: bytes) -> DialogRecord | None:
-    """The record that `vars` holds; None where there is none that makes sense."""
+    """Decode the record embedded in `vars`; return None if it is absent or invalid."""
     try:
         blob = b64decode(text, validate=True)
         size = int.from_bytes(blob[:2], "big")
@@ -227,7 +234,7 @@ def _state(record: DialogRecord, leg: Leg, value: Any) -> None:
 
 
 def _timeout(record: DialogRecord, _leg: Leg, value: Any) -> None:
-    record.timeout_at = _number(value) or 1  # 0 would be no end at all
+    record.timeout_at = _number(value) or 1  # 0 would mean no timeout
     record.lifetime = max(record.timeout_at - record.answered_ms // 1_000, 1)
 
 
@@ -295,11 +302,11 @@ _COLUMNS: Final[dict[str, Callable[[DialogRecord, Leg, Any], None]]] = {
 }
 
 
-# -- the column vars -------------------------------------------------------------------------------
+# -- the `vars` column -----------------------------------------------------------------------------
 
 
 def _vars(record: DialogRecord) -> bytes:
-    """What `vars` says: the version, the record, the variables; what makes it too large is left."""
+    """Return the `vars` column: version, encoded record and variables, trimmed to fit."""
     mark = b"%b%016x|" % (MARK, record.version)
     kept = record.variables.get(KEPT, b"")
     pairs = [(name, value) for name, value in record.variables.items() if name not in RESERVED]
@@ -318,7 +325,7 @@ def _vars(record: DialogRecord) -> bytes:
 
 
 def _lean(record: DialogRecord, payload: bytes) -> DialogRecord:
-    """A copy without session descriptions, and without callees that are not up."""
+    """Return a copy of a record without SDP and without unconfirmed callee legs."""
     lean = decode(record.key, payload)
     lean.callees = [leg for leg in lean.callees if leg.is_confirmed] or lean.callees[:1]
     for side in (lean.caller, *lean.callees):
@@ -326,15 +333,15 @@ def _lean(record: DialogRecord, payload: bytes) -> DialogRecord:
     return lean
 
 
-# -- what comes from a database is anything at all ------------------------------------------------
+# -- validation of untrusted database values ------------------------------------------------------
 
 
 def _checked(record: DialogRecord) -> bytes:
-    """The record's bytes."""
+    """Encode a record read from a row; raise `CorruptRecord` if it is invalid."""
     try:
         payload = encode(record)
         possible = record.key.count(b"\0") == 1 and is_plausible(record.key, payload)
-    except (ValueError, OverflowError):  # a number that no field of a record holds
+    except (ValueError, OverflowError):  # a number too large for its field
         possible = False
     if not possible:
         raise CorruptRecord("a row of dialog is not what we or OpenSIPS could have written")
@@ -342,7 +349,7 @@ def _checked(record: DialogRecord) -> bytes:
 
 
 def _bounded(pairs: Iterable[tuple[bytes, bytes]]) -> dict[bytes, bytes]:
-    """The variables that a record has room for."""
+    """Return the variables that fit within a record's size limits."""
     kept: dict[bytes, bytes] = {}
     size = 0
     for name, value in pairs:
@@ -358,7 +365,7 @@ def _fitting(column: str, value: bytes) -> str:
 
 
 def _text(value: Any) -> str:
-    """A column for a comparison: CHAR drops spaces at the end, NULL is as good as nothing."""
+    """Normalize a column value for comparison: strip CHAR padding and treat NULL as empty."""
     if isinstance(value, bytes):
         value = value.decode("utf-8", "replace")
     return "" if value is None else str(value).rstrip(" ")

@@ -1,4 +1,4 @@
-"""What the operator has decided about dialogs."""
+"""Configuration of dialog tracking."""
 
 from __future__ import annotations
 
@@ -7,10 +7,10 @@ from proxy.dialog.layout import LETTERS
 
 
 class DialogRules:
-    """The settings of `[dialog]` that decisions need; `node` and `setup_seconds` come from others.
+    """The `[dialog]` settings used by dialog tracking, plus `node` and `setup_seconds`.
 
-    `setup_seconds` is how long an INVITE may go on without a sign of life before its worker must
-    have died: longer than timer C and the patience after a CANCEL.
+    `setup_seconds` is how long an INVITE may show no activity before its worker is assumed dead. It
+    is longer than timer C plus the timeout after a CANCEL.
     """
 
     def __init__(
@@ -36,12 +36,12 @@ class DialogRules:
         self.delete_delay = self.intervals.delete_delay
         self.setup_seconds = setup_seconds
         self.tag = tag
-        self.replicated = replicated  # other nodes have to know that a dialog has ended
-        self.anycast = anycast  # and any of them may change it at any time
+        self.replicated = replicated  # other nodes must learn that a dialog has ended
+        self.anycast = anycast  # any node may change a dialog at any time
 
 
 def flag_bits(letters: str) -> int:
-    """OpenSIPS' flags of create_dialog as they are stored."""
+    """Convert OpenSIPS' create_dialog flag letters to the stored flag bits."""
     unknown = set(letters) - set(LETTERS)
     if unknown:
         raise ValueError(f"a dialog has the flags {''.join(LETTERS)}, not {''.join(unknown)}")

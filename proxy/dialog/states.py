@@ -1,12 +1,12 @@
-"""The states of a dialog as a table, OpenSIPS' states by OpenSIPS' numbers.
+"""The dialog state machine as a table, with OpenSIPS' state names and numbers.
 
-Rule 1: nothing but what stands here changes a state.
-Rule 2: every (state, event) pair is listed; what must not happen or does not matter says IGNORE.
-Rule 3: the table is that of one caller with one callee. An INVITE that was forked has a leg for
-        each callee, with a state of its own. The whole takes the steps of all its legs, but a BYE
-        only with the last leg that is confirmed.
+- Rule 1: only the transitions in this table change a state.
+- Rule 2: every (state, event) pair is listed; impossible or irrelevant ones say IGNORE.
+- Rule 3: the table describes one caller and one callee. A forked INVITE has a leg for each callee,
+  each with its own state. The call follows the transitions of all its legs, but a BYE ends it only
+  on the last confirmed leg.
 
-The diagram in docs/dialogs.md is drawn from this table.
+The diagram in docs/dialogs.md is generated from this table.
 """
 
 from __future__ import annotations
@@ -17,31 +17,31 @@ from enum import IntEnum
 class DialogState(IntEnum):
     """States of a dialog, or of one leg of it."""
 
-    UNCONFIRMED = 1  # the INVITE has been sent on
-    EARLY = 2  # a provisional response came
-    CONFIRMED_NA = 3  # a 2xx came, its ACK has not
+    UNCONFIRMED = 1  # the INVITE has been forwarded
+    EARLY = 2  # a provisional response was received
+    CONFIRMED_NA = 3  # a 2xx was received, but no ACK yet
     CONFIRMED = 4
-    DELETED = 5  # ended; the record stays a while
+    DELETED = 5  # ended; the record is kept for a while
 
 
 class DialogEvent(IntEnum):
-    """What may happen to a dialog."""
+    """Events that drive the dialog state machine."""
 
-    PROVISIONAL = 0  # 101 to 199 went upstream
-    SUCCESS = 1  # a 2xx went upstream
-    SUCCESS_AFTER_BYE = 2  # the same, but somebody has hung up already
+    PROVISIONAL = 0  # a response from 101 to 199 was forwarded upstream
+    SUCCESS = 1  # a 2xx was forwarded upstream
+    SUCCESS_AFTER_BYE = 2  # a 2xx was forwarded after a BYE
     ACK = 3
-    BYE = 4  # from either side, with an answer that ends a call (RFC 3261 §15)
-    REQUEST = 5  # any other request inside the dialog
+    BYE = 4  # from either party, with a response that ends the call (RFC 3261 §15)
+    REQUEST = 5  # any other in-dialog request
     CANCEL = 6
-    FAILURE = 7  # a final response of 300 or more went upstream
-    GONE = 8  # the INVITE has ended without any answer, or its worker died
-    TIMEOUT = 9  # the lifetime is over
-    TERMINATE = 10  # we end it: an operator, a ping without answer
+    FAILURE = 7  # a final response of 300 or more was forwarded upstream
+    GONE = 8  # the INVITE ended without a response, or its worker died
+    TIMEOUT = 9  # the dialog's lifetime has expired
+    TERMINATE = 10  # ended by this server: operator command or failed ping
 
 
 class EndReason(IntEnum):
-    """Why a dialog ended; `END_WORDS` says it in OpenSIPS' words."""
+    """Reason why a dialog ended; `END_WORDS` maps it to OpenSIPS' text."""
 
     NONE = 0
     UPSTREAM_BYE = 1
@@ -77,14 +77,14 @@ TABLE: dict[DialogState, dict[DialogEvent, DialogState | None]] = {
     _S.UNCONFIRMED: {
         _E.PROVISIONAL: _S.EARLY,
         _E.SUCCESS: _S.CONFIRMED_NA,
-        _E.SUCCESS_AFTER_BYE: _S.CONFIRMED_NA,  # the callee answered all the same
+        _E.SUCCESS_AFTER_BYE: _S.CONFIRMED_NA,  # the callee answered despite the BYE
         _E.ACK: IGNORE,
-        _E.BYE: IGNORE,  # remembered
+        _E.BYE: IGNORE,  # recorded as a leg flag
         _E.REQUEST: IGNORE,
-        _E.CANCEL: IGNORE,  # a request; what ends the dialog is the 487
+        _E.CANCEL: IGNORE,  # the 487 ends the dialog, not the CANCEL
         _E.FAILURE: _S.DELETED,
         _E.GONE: _S.DELETED,
-        _E.TIMEOUT: IGNORE,  # a lifetime begins with the answer
+        _E.TIMEOUT: IGNORE,  # the lifetime starts with the answer
         _E.TERMINATE: _S.DELETED,
     },
     _S.EARLY: {
@@ -92,7 +92,7 @@ TABLE: dict[DialogState, dict[DialogEvent, DialogState | None]] = {
         _E.SUCCESS: _S.CONFIRMED_NA,
         _E.SUCCESS_AFTER_BYE: _S.CONFIRMED_NA,
         _E.ACK: IGNORE,
-        _E.BYE: IGNORE,  # a caller may end an early dialog (RFC 3261 §15); remembered
+        _E.BYE: IGNORE,  # allowed by RFC 3261 §15; recorded as a leg flag
         _E.REQUEST: IGNORE,
         _E.CANCEL: IGNORE,
         _E.FAILURE: _S.DELETED,
@@ -102,7 +102,7 @@ TABLE: dict[DialogState, dict[DialogEvent, DialogState | None]] = {
     },
     _S.CONFIRMED_NA: {
         _E.PROVISIONAL: IGNORE,
-        _E.SUCCESS: IGNORE,  # the callee repeats it until the ACK comes
+        _E.SUCCESS: IGNORE,  # retransmitted until the ACK arrives
         _E.SUCCESS_AFTER_BYE: IGNORE,
         _E.ACK: _S.CONFIRMED,
         _E.BYE: _S.DELETED,
@@ -128,7 +128,8 @@ TABLE: dict[DialogState, dict[DialogEvent, DialogState | None]] = {
     },
     _S.DELETED: {
         _E.PROVISIONAL: IGNORE,
-        _E.SUCCESS: _S.CONFIRMED_NA,  # a 2xx crossed what ended it: there is a call after all
+        # a 2xx crossed the event that ended the dialog, so the call exists
+        _E.SUCCESS: _S.CONFIRMED_NA,
         _E.SUCCESS_AFTER_BYE: IGNORE,
         _E.ACK: IGNORE,
         _E.BYE: IGNORE,
@@ -144,7 +145,7 @@ EVENTS = len(DialogEvent)
 
 
 def flatten() -> bytes:
-    """The table as a flat row, index state * EVENTS + event; 0 stands for IGNORE."""
+    """Return the transition table as bytes indexed by state * EVENTS + event; 0 is IGNORE."""
     flat = bytearray((max(DialogState) + 1) * EVENTS)
     for state, row in TABLE.items():
         for event, to in row.items():

@@ -1,4 +1,4 @@
-"""Where dialogs are kept, for one process: the table, its ids, and the time."""
+"""One process's access to the shared dialog table: reads, commits, dialog IDs and retries."""
 
 from __future__ import annotations
 
@@ -43,8 +43,8 @@ if not cython.compiled:
 
 BLOCK = ID_BLOCK
 PAY_AGAIN_S = 0.25
-TRIED_AT_ONCE = 1_000  # of the changes that wait for a record
-OWED = 10_000  # changes that one process keeps in mind; the oldest are given up for more
+TRIED_AT_ONCE = 1_000  # changes waiting for replication that are retried per round
+OWED = 10_000  # maximum queued retries per process; the oldest are dropped first
 CONFIRMED_NA = int(DialogState.CONFIRMED_NA)
 CONFIRMED = int(DialogState.CONFIRMED)
 DELETED = int(DialogState.DELETED)
@@ -52,7 +52,10 @@ PATIENCE_S = ADOPTION_S
 
 
 class DialogStore:
-    """The dialog table and the profiles as one process uses them; it tells the time each turn."""
+    """One process's interface to the dialog table and the profiles.
+
+    The process must call `set_time` in every loop iteration.
+    """
 
     def __init__(
         self,
@@ -68,8 +71,8 @@ class DialogStore:
         self.rules = rules
         self.clock = clock
         self.counters = counters
-        self.cluster = cluster  # who acts for what; None: this node for everything
-        # told of each change of a state: the key, the state before, the record after
+        self.cluster = cluster  # sharing tag state; None if this node is active for everything
+        # Called on each state change with the key, the old state and the new record.
         self.watcher: Callable[[bytes, int, bytes], None] | None = None
         self.wall = 0
         self.wall_ms = 0
@@ -80,12 +83,12 @@ class DialogStore:
         self.pay_at = 0.0
 
     def set_time(self, wall_ms: int) -> None:
-        """The time of this turn."""
+        """Set the wall clock time for the current loop iteration."""
         self.wall_ms = wall_ms
         self.wall = wall_ms // 1000
 
     def new_did(self) -> bytes:
-        """An id that no dialog ever had: 16 bytes as they stand in a record."""
+        """Return a new unique dialog ID, as the 16 bytes stored in a record."""
         if self.next_id == self.ids_end:
             self.next_id = self.table.take_ids()
             self.ids_end = self.next_id + BLOCK
@@ -98,7 +101,7 @@ class DialogStore:
         return fixed(made)
 
     def read(self, key: bytes) -> tuple[bytes | None, int]:
-        """The record of a key and its stamp; (None, 0) when there is none that makes sense."""
+        """Return a key's encoded record and commit stamp, or (None, 0) if absent or corrupt."""
         payload = self.table.read(key)
         if payload is not None and not is_sound(payload):
             self.counters.add(CORRUPT_RECORDS, 1)
@@ -106,13 +109,14 @@ class DialogStore:
         return payload, self.table.seen
 
     def acts(self, payload: bytes) -> bool:
-        """Whether this node may do anything unasked about a record: ping, end, write, remove.
+        """Return True if this node is responsible for a dialog's pings, timeout, CDR and removal.
 
-        It may when it is active for the record's sharing tag; of what has none, for what it has
-        changed last itself, and for what the node that did has not seen to for ten minutes.
+        A dialog with a sharing tag belongs to the node that is active for the tag. One without a
+        tag belongs to the node that changed it last, or to any node once it is ten minutes overdue.
 
-        Where nodes share an address, several may take themselves for the last: then it is for the
-        node that has made the record, unless that is seconds late, or another has sealed it.
+        With anycast, several nodes may each think that they changed it last. It then belongs to the
+        node that created it, unless that node is several seconds late or another has started the
+        CDR.
         """
         if self.cluster is None:
             return True
@@ -127,18 +131,20 @@ class DialogStore:
         return is_abandoned(payload, self.wall) and not self.cluster.has_tag(tag)
 
     def acting_since(self, payload: bytes) -> int:
-        """The epoch of a record's tag: as long as it is the same, nobody else has acted."""
+        """Return the epoch of a dialog's sharing tag, which changes when another node takes
+        over.
+        """
         return 0 if self.cluster is None else self.cluster.epoch(string(payload, SHARING_TAG))
 
     def sealed(self, draft: bytearray, floor: int) -> bytes:
-        """The draft of a record with its version, and with us as who has changed it last."""
+        """Return a modified record with a new version above `floor` and this node as its owner."""
         p = draft
         put_u16(p, AT_OWNER, self.rules.node)
         put_u64(p, AT_VERSION, self.clock.tick(self.wall_ms, floor))
         return fixed(draft)
 
     def write(self, key: bytes, stamp: int, payload: bytes) -> int:
-        """Commit: the new record's stamp, 0 if another was faster, REFUSED after a fault."""
+        """Commit a record and return its new stamp, 0 on a conflict, or `REFUSED` on an error."""
         p = payload
         try:
             if not self.table.commit(
@@ -151,15 +157,18 @@ class DialogStore:
         return self.table.committed
 
     def let_go(self, key: bytes, stamp: int, payload: bytes) -> bool:
-        """Nothing is left to do for an ended dialog; False if it has changed meanwhile."""
+        """Remove an ended dialog, or replace it with a tombstone if dialogs are replicated.
+
+        Return False if the record has changed in the meantime.
+        """
         if not self.rules.replicated:
             return self.remove(key, stamp)
         return self.write(key, stamp, self.sealed(buried(payload), version_of(payload))) > REFUSED
 
     def clear(self, key: bytes) -> bool:
-        """Let an ended dialog go if nothing else is left to do; False: somebody has to look at it.
+        """Release an ended dialog that needs no cleanup; return False if it needs attention.
 
-        It need not be removed now: it may have changed meanwhile.
+        True does not guarantee removal, because the record may have changed in the meantime.
         """
         payload, stamp = self.read(key)
         if payload is None or payload[AT_STATE] != DELETED:
@@ -170,15 +179,17 @@ class DialogStore:
         return True
 
     def owe(self, change: Callable[[], object]) -> None:
-        """A change could not be committed, but must not get lost: it is made again later."""
+        """Queue a change whose commit failed, to be retried later."""
         self.owed.append(change)
 
     def await_record(self, change: Callable[[], object]) -> None:
-        """A change to a call of which another node has yet to tell: it is tried again and again."""
+        """Queue a change to be retried until its dialog has been replicated to this node."""
         self.awaiting.append(change)
 
     def pay(self, now: float) -> None:
-        """Make the changes that are owed, until one has to wait again: a busy lock costs time."""
+        """Retry the queued changes, stopping at the first failed commit because lock waits are
+        slow.
+        """
         if now < self.pay_at or not (self.owed or self.awaiting):
             return
         self.pay_at = now + PAY_AGAIN_S
@@ -191,7 +202,7 @@ class DialogStore:
                 return
 
     def remove(self, key: bytes, stamp: int) -> bool:
-        """Take a record out; False if it has changed meanwhile, or just now cannot be."""
+        """Delete a record; return False if it has changed meanwhile or the commit failed."""
         try:
             return self.table.commit(key, stamp, None, 0, 0)
         except ShmError as error:
@@ -199,18 +210,18 @@ class DialogStore:
             return False
 
     def count(self, error: ShmError) -> None:
-        """A commit that could not be made."""
+        """Increment the counter for a failed commit."""
         timeout = isinstance(error, LockTimeout)
         self.counters.add(LOCK_TIMEOUTS if timeout else DIALOG_COMMITS_REFUSED, 1)
 
 
 def version_of(payload: bytes) -> int:
-    """The version of a record."""
+    """Return the version of an encoded dialog record."""
     return get_u64(payload, AT_VERSION)
 
 
 def is_abandoned(payload: bytes, wall: int) -> bool:
-    """Whether its end should long have come, been written or been given up. Pings do not count."""
+    """Return True if a dialog's timeout or cleanup is long overdue. Pings are not considered."""
     p = payload
     due = get_u32(p, AT_DUE)
     answered = p[AT_STATE] == CONFIRMED or p[AT_STATE] == CONFIRMED_NA

@@ -1,6 +1,6 @@
-"""What time does to dialogs: those that are due are ended or removed, and no member stays behind.
+"""Periodic dialog sweep: end or remove due dialogs and clean up stale profile members.
 
-Whatever is left undone is found again the next time, so it may stop and be killed anywhere.
+The next sweep finds whatever was left undone, so the process may be killed at any point.
 """
 
 from __future__ import annotations
@@ -24,18 +24,18 @@ KEYS_AT_A_TIME = 64
 MEMBERS_AT_A_TIME = 200
 GROUPS_AT_A_TIME = 5_000
 GRAVES_AT_A_TIME = 200
-CROWDED = 4  # of so many parts of the table one has to be free
-CROWDED_S = 1  # so long it takes at least to tell who is there
+CROWDED = 4  # the table is nearly full when less than 1/4 of it is free
+CROWDED_S = 1  # minimum tombstone age, to give reachable nodes time to receive it
 VERSIONS_PER_SECOND = 1000 << 16
-SETTLING_S = 5  # who joined later than this is let be: the dialog's record may be on its way
+SETTLING_S = 5  # newer members are skipped, because their dialog may not be stored yet
 REQUEST_TIMEOUT = 408
 
 
 class Sweep:
-    """Goes over the dialogs and the members of profiles, a part at a time.
+    """Incremental sweep over the dialogs and the profile members.
 
-    What is due in a dialog that goes on, and what becomes of an ended one, is for the one who
-    sweeps to say; left alone, a lifetime that is over is the end, and the end is removed.
+    Subclasses decide what happens to due dialogs. By default a dialog ends when its lifetime
+    expires, and an ended dialog is removed.
     """
 
     def __init__(self, tracker: Tracker) -> None:
@@ -45,22 +45,22 @@ class Sweep:
         self.group_cursor = 0
 
     def acts(self, dialog: Dialog) -> bool:
-        """Whether a dialog is this node's to see to."""
+        """Return True if this node is responsible for a dialog."""
         return self.tracker.store.acts(dialog.payload)
 
     def due_live(self, dialog: Dialog) -> None:
-        """A dialog that has not ended is due."""
+        """Handle a live dialog that is due; by default, end it with a lifetime timeout."""
         dialog.end(DialogEvent.TIMEOUT, EndReason.LIFETIME_TIMEOUT, 0)
 
     def due_ended(self, dialog: Dialog) -> None:
-        """An ended dialog has been kept long enough."""
+        """Handle an ended dialog that has been kept long enough; by default, release it."""
         self.tracker.store.let_go(dialog.key, dialog.stamp, dialog.payload)
 
     def take_breath(self) -> None:
-        """Some have been seen to."""
+        """Hook called after each batch of dialogs; does nothing by default."""
 
     def sweep(self) -> int:
-        """See to everything that is due; how many there were."""
+        """Process all dialogs that are due and return their number."""
         store = self.tracker.store
         seen = 0
         for keys in in_parts(partial(store.table.due, store.wall), KEYS_AT_A_TIME):
@@ -71,12 +71,12 @@ class Sweep:
         return seen
 
     def see_to(self, key: bytes) -> None:
-        """One dialog that is due."""
+        """Process one dialog that is due."""
         dialog = self.tracker.open(key)
         if dialog is None:
             self.tracker.discard(key)
         elif not self.acts(dialog):
-            return  # whoever does will move its time on
+            return  # the responsible node advances its deadline
         elif dialog.state <= DialogState.EARLY and not is_seen_to(dialog):
             dialog.end(DialogEvent.GONE, EndReason.SETUP_TIMEOUT, REQUEST_TIMEOUT)
         elif dialog.is_live:
@@ -86,16 +86,15 @@ class Sweep:
 
     @property
     def is_crowded(self) -> bool:
-        """Whether there is little room for calls."""
+        """True if more than three quarters of the dialog table is in use."""
         table = self.tracker.store.table
         return CROWDED * table.count > (CROWDED - 1) * table.capacity
 
     def sweep_graves(self, before: int) -> int:
-        """Forget a part of the dialogs of which every node knows that they have ended.
+        """Delete a batch of dialog tombstones with versions below `before`; return the count.
 
-        Those have versions below `before`. When they leave too little room for calls, more are
-        forgotten: a node that was away then takes such a call for a live one until its lifetime is
-        over.
+        If the table is nearly full, newer tombstones are deleted too. A node that was unreachable
+        then treats such a call as live until its lifetime expires.
         """
         store = self.tracker.store
         table = store.table
@@ -114,7 +113,7 @@ class Sweep:
         return removed
 
     def sweep_profiles(self) -> int:
-        """Remove members whose dialog has ended without saying so; how many there were."""
+        """Remove profile members whose dialog has ended and return their number."""
         store = self.tracker.store
         table = store.profiles.table
         rows, self.member_cursor = table.rows(self.member_cursor, MEMBERS_AT_A_TIME)
@@ -128,7 +127,7 @@ class Sweep:
                 ):
                     removed += table.leave(key, did, store.wall)
             self.group_cursor = table.mend_groups(self.group_cursor, GROUPS_AT_A_TIME, store.wall)
-        except LockTimeout:  # the next sweep comes by here again
+        except LockTimeout:  # the next sweep retries
             store.counters.add(LOCK_TIMEOUTS, 1)
         if removed:
             store.counters.add(PROFILE_MEMBERS_SWEPT, removed)
@@ -136,6 +135,6 @@ class Sweep:
 
 
 def is_seen_to(dialog: Dialog) -> bool:
-    """Whether a worker has to see to it: its end is wanted, or the call is our own."""
+    """Return True if a worker must handle a dialog: its end was requested or it has a transfer."""
     flags = get_u32(dialog.payload, AT_FLAGS)
     return bool(flags & END_WANTED) or (flags & JOINT > 0 and plan_in(dialog.payload) is not None)

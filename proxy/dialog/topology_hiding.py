@@ -1,11 +1,11 @@
-"""Calls whose sides see this server alone: what is hidden, and the Contact that they see instead.
+"""Topology hiding state of a call, and the Contact that replaces each party's own.
 
-    <sip:192.0.2.100:5060;did=1.2.3;th=2>            the call's record knows the rest
-    <sip:192.0.2.100:5060;thinfo=kD0x…;th=2>         the rest is in it, sealed (routing/hiding)
-    <sip:192.0.2.100:5060>                           the tag beside it names the call
-    <sip:did.1.2.3.th.2@192.0.2.100:5060>            the first, for who loses parameters
+    <sip:192.0.2.100:5060;did=1.2.3;th=2>       the state is in the dialog record
+    <sip:192.0.2.100:5060;thinfo=kD0x…;th=2>    the state is encrypted in the URI
+    <sip:192.0.2.100:5060>                      the From or To tag identifies the call
+    <sip:did.1.2.3.th.2@192.0.2.100:5060>       the first form, for UAs that drop parameters
 
-The last parameter says which side it leads to.
+The `th` parameter says which party the Contact leads to.
 """
 
 from __future__ import annotations
@@ -30,24 +30,26 @@ if not cython.compiled:
     from proxy.shm.words import get_u32
     from proxy.sip.grammar import PARAM, cut, find_text, holds, span_param
 
-TRACKED = b"t"  # flags: the call has a record,
-USERS = b"u"  # Contacts keep their users,
-NAMED = b"n"  # and have the parameters there,
-BETWEEN = b"b"  # and tags and numbers are ours (routing/hiding/between.py)
+TRACKED = b"t"  # flag: the call has a dialog record
+USERS = b"u"  # flag: Contacts keep their user part
+NAMED = b"n"  # flag: our parameters are encoded in the user part
+BETWEEN = b"b"  # flag: B2BUA mode, with our own tags and CSeq numbers
 LETTERS = TRACKED + USERS + NAMED + BETWEEN
-USED = b"\0"  # behind a callee's tag: how many numbers it had used before its first request
+USED = b"\0"  # key suffix after a callee's tag: its CSeq offset, set by its first request
 TO_CALLER = b"1"
 TO_CALLEE = b"2"
 HIDDEN_TEXTS = 5
 
 
 class Hidden:
-    """What is hidden of a call; the last three are values of Route and Record-Route in one line.
+    """Topology hiding state of one dialog.
 
-    Behind the letters of `flags` stands how many numbers the caller had used when it called, and
-    behind a slash how many the callee, if the other side is to see the first as 1. `prefix` is that
-    of the callee's Call-ID, if it gets one of its own. `ours` are our Routes, that of the callee's
-    side first; behind them lie the ways to either side.
+    `flags` holds the flag letters, then the caller's CSeq offset, then a slash and the callee's
+    CSeq offset. The offsets make each party's first request appear with CSeq 1.
+
+    `prefix` is the prefix of the callee's Call-ID, if it gets a separate one. `ours` holds our own
+    Route values, the one facing the callee first. `to_caller` and `to_callee` are the route sets
+    beyond this server. These three are comma-separated header values.
     """
 
     def __init__(
@@ -64,24 +66,24 @@ class Hidden:
         self.to_caller = to_caller
         self.to_callee = to_callee
         self.is_tracked = holds(flags, TRACKED)
-        self.stands_between = holds(flags, BETWEEN)  # tags and numbers are ours
-        # each side has a session of its own with us; a record has to say who refreshes
+        self.stands_between = holds(flags, BETWEEN)  # we use our own tags and CSeq numbers
+        # Each leg has its own session timer, which needs a dialog record to store the refresher.
         self.has_timers = self.stands_between and self.is_tracked
 
     def texts(self) -> list[bytes]:
-        """What this can be made of again."""
+        """Return the constructor arguments, for serialization."""
         return [self.flags, self.prefix, self.ours, self.to_caller, self.to_callee]
 
     def did(self) -> bytes:
-        """The dialog id that our Route carries."""
+        """Return the dialog ID carried in our Route."""
         return parameter_in(self.ours, b";did=")
 
     def is_uncounted(self) -> bool:
-        """Whether the callee has yet to send its first request, and its number is to be ours."""
+        """Return True if the callee's CSeq offset still has to be set by its first request."""
         return self.has_timers and not holds(self.flags, b"/")
 
     def shift(self, to_callee: bool) -> int:
-        """How much lower than they are the numbers of the other side are shown to this one."""
+        """Return the offset subtracted from CSeq numbers sent to the callee or the caller."""
         if not self.stands_between:
             return 0
         of_caller, _, of_callee = self.flags.strip(LETTERS).partition(b"/")
@@ -89,12 +91,12 @@ class Hidden:
 
 
 def hidden_with(record: DialogRecord, callee: Leg) -> Hidden | None:
-    """What a record knows of it; None where nothing is hidden from this callee."""
+    """Return the topology hiding state of a callee leg, or None if hiding is not used."""
     return _hidden(record.hidden, callee.tag, record.caller.routes, callee.routes)
 
 
 def hidden_in(payload: bytes, leg: int) -> Hidden | None:
-    """The same of a record that is not taken apart."""
+    """Return a leg's topology hiding state from an encoded record, or None if not used."""
     notes = notes_in(payload)
     if not notes:
         return None
@@ -103,12 +105,15 @@ def hidden_in(payload: bytes, leg: int) -> Hidden | None:
 
 
 def is_between(payload: bytes) -> bool:
-    """Whether each side of a call has one of its own with us."""
+    """Return True if an encoded dialog record is in B2BUA mode."""
     return holds((value_of(notes_in(payload), b"") or b"").partition(b" ")[0], BETWEEN)
 
 
 def notes_in(payload: bytes) -> bytes:
-    """What a record says of what is hidden, by the callee's tag; for all of them under none."""
+    """Return the topology hiding field of an encoded record.
+
+    It is a list keyed by callee tag; the entry with an empty key applies to all callees.
+    """
     return value_of(string(payload, LATER), b"hidden") or b""
 
 
@@ -122,20 +127,24 @@ def _hidden(notes: bytes, tag: bytes, to_caller: bytes, to_callee: bytes) -> Hid
 
 
 def nameless(hidden: Hidden) -> Hidden:
-    """The same for somebody in another call: he does not see whom he talks to, by his own names."""
+    """Return a copy of the hiding state for a party in a bridged call.
+
+    The routes stay hidden, but the party keeps its own Call-ID, tags and CSeq numbers.
+    """
     return Hidden(TRACKED, b"", hidden.ours, hidden.to_caller, hidden.to_callee)
 
 
 def noted(payload: bytes, tag: bytes, hidden: Hidden, call_id: bytes) -> dict[bytes, bytes]:
-    """The later fields with what is hidden from a callee, and the Call-ID that it knows if another.
+    """Return the extension fields that store a callee's hiding state and rewritten Call-ID.
 
-    Empty where they say so already.
+    Return an empty dict if the record already contains them.
     """
     notes = notes_in(payload)
     if value_of(notes, tag) == hidden.ours:
         return {}
     known = dict(pairs(notes))
-    if len(known) > 2 * DIALOG_LEGS:  # more have rung than are told apart: they must not fill it
+    # drop untracked early dialogs so that they cannot fill the record
+    if len(known) > 2 * DIALOG_LEGS:
         for name in list(known):
             if find_leg(payload, name.removesuffix(USED)) < 0:
                 del known[name]
@@ -144,9 +153,9 @@ def noted(payload: bytes, tag: bytes, hidden: Hidden, call_id: bytes) -> dict[by
 
 
 def counted(payload: bytes, leg: int, number: int) -> dict[bytes, bytes]:
-    """The same fields once a callee has sent its first request, with this CSeq.
+    """Return the extension fields that store a callee's CSeq offset from its first request.
 
-    Where we have sent one in its name before, its numbers just go on from there.
+    If this server has already sent a request on the callee's behalf, the offset is 0.
     """
     known = dict(pairs(notes_in(payload)))
     name = leg_string(payload, leg, LEG_TAG) + USED
@@ -157,12 +166,12 @@ def counted(payload: bytes, leg: int, number: int) -> dict[bytes, bytes]:
 
 
 def contact_here(hidden: Hidden, side: bytes, contact: bytes, info: bytes = b"") -> bytes:
-    """The Contact that leads by way of us to `side`, which says that it is at `contact`.
+    """Return the Contact that points to this server and replaces `contact` of party `side`.
 
-    `info` is the parameter by which we know the call again, if no record does.
+    `info` is the URI parameter that identifies the call if there is no dialog record.
     """
     route = hidden.ours
-    if holds(route, b","):  # by the name that the reader knows us by
+    if holds(route, b","):  # use the address that the recipient knows us by
         route = split_commas(route)[0 if side == TO_CALLER else -1]
     place = route[len(b"<sip:") : route.index(b";lr")].removesuffix(b":5060")
     user = parse_uri(contact).user if contact and holds(hidden.flags, USERS) else b""
@@ -175,7 +184,7 @@ def contact_here(hidden: Hidden, side: bytes, contact: bytes, info: bytes = b"")
 
 
 def parameter_in(text: bytes, name: bytes) -> bytes:
-    """What stands behind `;name=` in a text; nothing where that is not there."""
+    """Return the value that follows `name` (such as `;did=`) in `text`, or empty bytes."""
     start = find_text(text, name)
     if start < 0:
         return b""
@@ -184,7 +193,10 @@ def parameter_in(text: bytes, name: bytes) -> bytes:
 
 
 def with_parameters(uri: bytes) -> bytes:
-    """Such a Contact with its parameters where they belong; any other URI as it is."""
+    """Move hiding parameters from a URI's user part back into URI parameters.
+
+    Any other URI is returned unchanged.
+    """
     if not holds(uri, b".th."):
         return uri
     named, _, place = uri.partition(b"@")

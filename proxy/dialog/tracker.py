@@ -1,11 +1,12 @@
-"""Makes dialogs of INVITEs and finds them for later messages.
+"""Dialog tracking: create dialogs from INVITEs and match later messages to them.
 
-A dialog is found by Call-ID and tags, seen from either end, in at most two look-ups; the did that
-came by Record-Route says whether it is really that one. (OpenSIPS: DID_FALLBACK.)
+A dialog is matched by Call-ID and tags, in either direction, with at most two lookups. The dialog
+ID from Record-Route confirms the match (OpenSIPS' DID_FALLBACK).
 
-A second INVITE under the same names while the first goes on, from a proxy that forks or from a
-caller who wants a call that nobody counts, gets a record of its own: its branch tells them apart.
-An INVITE belongs to a known call only if it comes by one of our own branches: a spiral.
+A second INVITE with the same Call-ID and tag during the first call gets its own record,
+distinguished by its branch. It may come from a forking proxy or from a caller who tries to avoid
+accounting. An INVITE belongs to a known call only if it carries one of our own branches, that is,
+in a spiral.
 """
 
 from __future__ import annotations
@@ -52,17 +53,17 @@ DELETED = int(DialogState.DELETED)
 URI_BYTES = DIALOG_URI_BYTES
 NOTHING = b""
 COOKIE = b"z9hG4bK"
-LOW = 0xFFFFFFFF  # a literal as large would be a Python number when compiled
+LOW = 0xFFFFFFFF  # a literal this large would be compiled to a Python int
 ATTEMPTS = 8
-REPEATED_MS = 32_000  # 64*T1: so long an INVITE may come once more after its answer
+REPEATED_MS = 32_000  # 64*T1: how long an INVITE may be retransmitted after its response
 
 
 class Tracker:
-    """The dialogs of the calls that one process carries."""
+    """Creates and looks up the dialogs of the calls that one process handles."""
 
     def __init__(self, store: DialogStore) -> None:
         self.store = store
-        self.subscriptions: Any = None  # who watches them (proxy/subscriptions)
+        self.subscriptions: Any = None  # dialog event subscriptions (proxy/subscriptions)
 
     def create(
         self,
@@ -75,14 +76,16 @@ class Tracker:
         tag: bytes = NOTHING,
         later: bytes = NOTHING,
     ) -> Dialog | None:
-        """The dialogs that an initial INVITE is about to set up; None when the table is full.
+        """Create the dialog record for an initial INVITE; return None if the table is full.
 
-        `source` is where it came from, `reached` where the caller is if not where its Contact says,
-        `later` a list of later fields that are known by now.
-        The same INVITE again, in a worker that replaced its own, gets the dialog it has already; if
-        that has failed meanwhile, it begins anew under its did. Any other INVITE is a call of its
-        own, whatever its sender calls it: also a second branch of one that was forked before us.
-        Dispatched when it comes late, and nobody waits for its answer.
+        `source` is the INVITE's source address, `reached` the caller's real address if it differs
+        from its Contact, and `later` the encoded extension fields known so far.
+
+        A retransmission that reaches a replacement worker gets the existing dialog; if that has
+        failed meanwhile, it restarts with the same dialog ID. Any other INVITE is a separate call
+        even with the same Call-ID and tag, including a second branch forked upstream.
+
+        Raise `Dispatched` for a late retransmission that needs no response.
         """
         store = self.store
         key = key_of(invite.call_id, invite.from_tag)
@@ -101,10 +104,10 @@ class Tracker:
                         return make_dialog(store, key, payload, stamp)
                     did = did_of(payload)
                 elif payload[AT_STATE] != DELETED:
-                    beside = True  # nobody may take the place of a call that goes on
+                    beside = True  # a live call must never be overwritten
                     stamp = 0
                 elif get_u32(payload, AT_FLAGS) & WRITTEN:
-                    pass  # nothing of it is needed any more
+                    pass  # a tombstone can be overwritten
                 elif self._put_aside(key, payload, stamp):
                     stamp = 0
                 else:
@@ -123,9 +126,9 @@ class Tracker:
         return None
 
     def find(self, message: Message, did: bytes = NOTHING) -> Dialog | None:
-        """The dialog that a message with both tags belongs to, as its sender sees it.
+        """Return the dialog and leg that an in-dialog message belongs to, or None.
 
-        With a `did` that dialog or none.
+        If `did` is given, only the dialog with that ID matches.
         """
         if not message.to_tag:
             return None
@@ -138,9 +141,9 @@ class Tracker:
         return found
 
     def of_invite(self, message: Message, branch: bytes, did: bytes = NOTHING) -> Dialog | None:
-        """The dialogs of the INVITE that came with `branch`, or with what has this did.
+        """Return the dialog created by the INVITE with this `branch` or dialog ID, or None.
 
-        For a response to it, or for it again when it comes back to us; None for any other.
+        `message` is a response to that INVITE, or the INVITE itself in a spiral.
         """
         key = key_of(message.call_id, message.from_tag)
         payload, stamp = self.store.read(key)
@@ -154,29 +157,29 @@ class Tracker:
         return make_dialog(self.store, key, payload, stamp)
 
     def branch_hash(self, branch: bytes, request_uri: bytes) -> int:
-        """What tells an INVITE from others under the same Call-ID and tag.
+        """Return the hash that distinguishes INVITEs with the same Call-ID and tag.
 
-        The same on every node, so that another one knows the INVITE again. Telephones of RFC 2543
-        do not number their branches, but then they do not fork either.
+        It is the same on every node, so that a peer recognizes the INVITE. RFC 2543 phones have no
+        unique branch, so the Request-URI is used; they do not fork.
         """
         if not branch.startswith(COOKIE):
             branch = request_uri
         return mix(fnv1a(branch, 0)) & LOW
 
     def open(self, key: bytes) -> Dialog | None:
-        """The dialogs under a key."""
+        """Return the dialog stored under a key, or None."""
         payload, stamp = self.store.read(key)
         return None if payload is None else make_dialog(self.store, key, payload, stamp)
 
     def discard(self, key: bytes) -> bool:
-        """Remove a record that makes no sense."""
+        """Delete the record under a key if it is corrupt; return True if it was deleted."""
         payload, stamp = self.store.table.snapshot(key)
         if payload is None or is_sound(payload):
             return False
         return self.store.remove(key, stamp)
 
     def is_live(self, did: bytes, hash32: int) -> bool:
-        """Whether a dialog with these 16 bytes, and with that hash of its key, has not ended."""
+        """Return True if the dialog with this 16-byte ID and key hash exists and has not ended."""
         for _, payload, _ in self.store.table.alike(hash32):
             if did_of(payload) == did and payload[AT_STATE] != DELETED:
                 return True
@@ -196,9 +199,9 @@ class Tracker:
         tag: bytes,
         later: bytes,
     ) -> bytes:
-        """The record of an INVITE, on every node newer than `before`, whose place it takes.
+        """Return a new record for an INVITE that wins over the replaced `before` on every node.
 
-        One that begins anew under its did was created when it first began (replica.py).
+        A dialog that restarts with the same ID keeps its creation time (replica.py).
         """
         store = self.store
         rules = store.rules
@@ -260,11 +263,11 @@ class Tracker:
         return found
 
     def _put_aside(self, key: bytes, payload: bytes, stamp: int) -> bool:
-        """The caller tries again with the same Call-ID and tag (§8.1.3.5), after a 407 perhaps.
+        """Move an ended dialog to a key of its own, so that a retried INVITE can use its key.
 
-        What there was before has ended. It gets a key of its own, under which its time runs out. A
-        death in between leaves it twice, under one did. False when there is no room for both: a
-        record that is to be written in the end must not get lost.
+        A caller retries with the same Call-ID and tag after a 407, for example (RFC 3261 §8.1.3.5).
+        A crash between the two writes leaves two copies with one dialog ID. Return False if there
+        is no room for both, because a record whose CDR is pending must not be lost.
         """
         store = self.store
         aside = store.write(key + b"\0" + did_text(payload), 0, payload)
@@ -272,10 +275,10 @@ class Tracker:
 
 
 def is_same(payload: bytes, cseq: int, branch: int) -> bool:
-    """Whether a record is that of this very INVITE, which has been sent again.
+    """Return True if an INVITE with this CSeq and branch retransmits the record's INVITE.
 
-    Who has acknowledged the answer does not send it again; and a record that has been answered or
-    is being written stands for a call that has been.
+    A caller that has sent the ACK does not retransmit. An ended record that was answered, or whose
+    CDR is being written, is a finished call and does not match.
     """
     p = payload
     if get_u32(p, AT_BRANCH) != branch or get_u32(p, AT_INVITE_CSEQ) != cseq:
@@ -288,9 +291,9 @@ def is_same(payload: bytes, cseq: int, branch: int) -> bool:
 
 
 def is_late(payload: bytes, cseq: int, branch: int, now_ms: int) -> bool:
-    """Whether an INVITE is that of a call that was just answered or cancelled, and needs no answer.
+    """Return True for a late INVITE retransmission of a recently answered or cancelled call.
 
-    The worker or node that saw the answer would pass over it (RFC 6026 §7.1), but may be dead.
+    The worker or node that saw the response would absorb it (RFC 6026 §7.1), but may have died.
     """
     p = payload
     if get_u32(p, AT_BRANCH) != branch or get_u32(p, AT_INVITE_CSEQ) != cseq:
@@ -303,10 +306,10 @@ def is_late(payload: bytes, cseq: int, branch: int, now_ms: int) -> bool:
 
 
 def is_end(message: Message) -> bool:
-    """Whether this is the final response to a BYE."""
+    """Return True if `message` is a final response to a BYE."""
     return message.status >= 200 and message.cseq_method == "BYE"
 
 
 def at_most(uri: bytes) -> bytes:
-    """A URI, cut off where it is longer than a record keeps."""
+    """Truncate a URI to the maximum length that a dialog record stores."""
     return uri if len(uri) <= URI_BYTES else uri[:URI_BYTES]

@@ -1,6 +1,6 @@
-"""What a message makes of a dialog's record: from the bytes there are to the bytes there will be.
+"""State transitions that SIP messages cause in an encoded dialog record.
 
-Each step gives a draft, or None where nothing changes; who commits it stands in dialog.py.
+Each transition returns a modified copy, or None if nothing changes. `Dialog` commits it.
 """
 
 from __future__ import annotations
@@ -81,20 +81,20 @@ SUCCESS_AFTER_BYE = int(DialogEvent.SUCCESS_AFTER_BYE)
 BYE = int(DialogEvent.BYE)
 UPSTREAM_BYE = int(EndReason.UPSTREAM_BYE)
 DOWNSTREAM_BYE = int(EndReason.DOWNSTREAM_BYE)
-# Answers to a BYE after which there is no dialog, or no call in it (RFC 5057 §5.1; 408 and 481,
-# RFC 3261 §15.1.1). After any other its sender may come again.
+# Responses to a BYE that end the dialog or its INVITE usage (RFC 5057 §5.1; for 408 and 481, RFC
+# 3261 §15.1.1). After any other failure the sender may retry.
 DIALOG_GONE = frozenset({403, 404, 405, 408, 410, 416, 480, 481, 482, 483, 484, 485, 501, 502, 604})
 OK = 200
-VERSION = ord("v")  # the first line of every description (RFC 4566 §5.1)
+VERSION = ord("v")  # every SDP starts with the v= line (RFC 4566 §5.1)
 NOTHING = b""
-SIGN_OF_LIFE_S = 60  # so often at most an early dialog's record is written only to keep it
+SIGN_OF_LIFE_S = 60  # minimum interval between writes that only keep an early dialog alive
 
 
 class Callee:
-    """Who answers an INVITE, and how: the response, and between which addresses it was called.
+    """A callee's response to an INVITE, with the socket and destination of its branch.
 
-    `contact` is its Contact as it goes upstream, if that is not as it came; `reached` is where it
-    is in truth, if not there; `flags` are those of its leg.
+    `contact` is the callee's Contact if it was rewritten, `reached` is its real address if that
+    differs from the Contact, and `flags` are the leg's flags.
     """
 
     def __init__(
@@ -115,18 +115,18 @@ class Callee:
 
 
 def description_kept(message: Message) -> bytes:
-    """The session description in a message, unless there is none or it is too long to be kept."""
+    """Return a message's SDP, or empty bytes if it has none or it is too long to store."""
     start, end = message.body_start, message.body_end
     if start == end:
         return NOTHING
     data = message.data
-    is_whole = data[start] == VERSION  # a body of several parts begins with a boundary
+    is_whole = data[start] == VERSION  # a multipart body starts with a boundary instead
     text = data[start:end] if is_whole else description_of(message)
     return text if len(text) <= DIALOG_SDP_BYTES else NOTHING
 
 
 def is_fresh(payload: bytes, store: DialogStore) -> bool:
-    """Whether it need not yet be said again that an INVITE is being worked on."""
+    """Return True if an early dialog's setup deadline does not need extending yet."""
     rest = store.rules.setup_seconds - SIGN_OF_LIFE_S
     return get_u32(payload, AT_DUE) > store.wall + rest
 
@@ -134,7 +134,7 @@ def is_fresh(payload: bytes, store: DialogStore) -> bool:
 def after_provisional(
     payload: bytes, store: DialogStore, did: bytes, callee: Callee
 ) -> bytearray | None:
-    """A 1xx goes upstream: a callee rings, or is known to ring already."""
+    """Return the record updated for a forwarded 1xx, or None if nothing changes."""
     p = payload
     response = callee.response
     state = p[AT_STATE]
@@ -157,7 +157,8 @@ def after_provisional(
             callee.reached,
         )
         draft[HEAD + p[AT_LEGS] * LEG + LEG_FLAGS] = callee.flags
-    elif leg >= 0 and p[leg + LEG_STATE] == DELETED:  # it had declined, and is called again
+    # the callee had rejected the call and is called again
+    elif leg >= 0 and p[leg + LEG_STATE] == DELETED:
         draft = drafted(payload)
         draft[leg + LEG_STATE] = EARLY
     elif to == state and is_fresh(payload, store):
@@ -172,7 +173,7 @@ def after_provisional(
 def after_success(
     payload: bytes, store: DialogStore, did: bytes, callee: Callee, cancelled: bool
 ) -> bytearray | None:
-    """A 2xx goes upstream: one of the dialogs is confirmed."""
+    """Return the record updated for a forwarded 2xx, or None if nothing changes."""
     p = payload
     response, contact, reached = callee.response, callee.contact, callee.reached
     socket, destination = callee.socket, callee.destination
@@ -181,13 +182,13 @@ def after_success(
         contact = target_of(response)
     routes = routes_to_callee(response, did)
     event = SUCCESS
-    if get_u32(p, AT_FLAGS) & SEALED:  # it has ended for good
+    if get_u32(p, AT_FLAGS) & SEALED:  # the dialog can no longer be revived
         return None
     if leg >= 0:
         if p[leg + LEG_FLAGS] & LEG_HAS_BYE:
             event = SUCCESS_AFTER_BYE
         if get_u64(p, leg + LEG_ANSWERED):
-            return None  # it repeats itself, perhaps with the BYE that ends this on its way
+            return None  # a retransmission, possibly crossing the BYE
         if not TABLE[p[leg + LEG_STATE] * EVENTS + event]:
             return None
         if contact and contact_of(payload, leg) != contact:
@@ -226,20 +227,21 @@ def after_success(
     if to:
         open_up(draft, store, response.status, cancelled)
     if event == SUCCESS_AFTER_BYE and store.rules.replicated:
-        # Another node may have seen the first answer, and its ACK. Else the caller hangs up again.
+        # Another node may have seen the first 2xx and its ACK. If not, the caller sends BYE again.
         return after_bye(fixed(draft), store, leg, True, 0, OK, store.wall_ms, cancelled)
     return draft
 
 
 def contact_of(payload: bytes, leg: int) -> bytes:
-    """The remote target of a callee, as it is known."""
+    """Return the stored remote target of a callee leg."""
     return leg_string(payload, leg, LEG_CONTACT)
 
 
 def spare_leg(payload: bytes) -> int:
-    """A leg whose place an answer may take when there is none free: one that only rings, or -1.
+    """Return the offset of an unanswered leg that a 2xx can reuse in a full record, or -1.
 
-    Who lets many tags ring must not get an answer past the books.
+    Otherwise a callee could create many early dialogs and then answer without being tracked or
+    billed.
     """
     p = payload
     at = HEAD + p[AT_LEGS] * LEG - LEG
@@ -249,7 +251,7 @@ def spare_leg(payload: bytes) -> int:
 
 
 def open_up(draft: bytearray, store: DialogStore, status: int, cancelled: bool) -> None:
-    """The first of the dialogs is confirmed: its lifetime begins."""
+    """Mark a call as answered by its first 2xx and start its lifetime."""
     p = draft
     draft[AT_STATE] = CONFIRMED_NA
     until = store.wall + get_u32(p, AT_LIFETIME)
@@ -266,7 +268,7 @@ def open_up(draft: bytearray, store: DialogStore, status: int, cancelled: bool) 
 
 
 def watch(draft: bytearray, store: DialogStore) -> None:
-    """Have somebody look before the lifetime is over: for a ping, a race, an end that is wanted."""
+    """Schedule an earlier check if the dialog needs pings, race handling or termination."""
     if get_u32(draft, AT_FLAGS) & WATCHED:
         record = decode(b"", bytes(draft))
         put_u32(draft, AT_DUE, next_due(record, store.wall, store.rules.intervals))
@@ -282,11 +284,12 @@ def after_bye(
     asked_ms: int,
     cancelled: bool,
 ) -> bytearray | None:
-    """A BYE that came at `asked_ms` has its final response, 408 if nobody gave one.
+    """Return the record updated for a BYE's final response, or None if nothing changes.
 
-    RFC 3261 §15.1.1: the leg it was sent in has ended, and with the last one all of it, when it was
-    accepted, or its answer says that there is no dialog any more. Any other refusal leaves it up:
-    its sender may be asked for credentials, or have come with a CSeq that does not rise.
+    The BYE arrived at `asked_ms`; `status` is 408 on timeout. The leg ends if the BYE was accepted
+    or the response says that the dialog is gone, and the call ends with its last leg (RFC 3261
+    §15.1.1). Any other failure leaves the leg up, because the sender may have been challenged or
+    used a stale CSeq.
     """
     if leg < 0:
         return None
@@ -305,7 +308,8 @@ def after_bye(
         put_u32(q, at, cseq)
     if over:
         draft[leg + LEG_FLAGS] |= LEG_HAS_BYE
-        if p[leg + LEG_STATE] == EARLY:  # for a node that knows of an answer (replica.py)
+        # needed when merging with a node that saw the 2xx (replica.py)
+        if p[leg + LEG_STATE] == EARLY:
             put_u64(q, leg + LEG_ENDED, asked_ms)
             put_u16(q, leg + LEG_END_REASON, DOWNSTREAM_BYE)
     if ends:
@@ -316,16 +320,16 @@ def after_bye(
         put_u16(q, leg + LEG_END_REASON, reason)
         if not confirmed_legs(draft):
             close(draft, store, reason, ended_ms, cancelled)
-        elif get_u32(q, AT_DUE) > store.wall + ACK_PATIENCE_S:  # who is left may lack its ACK
+        elif get_u32(q, AT_DUE) > store.wall + ACK_PATIENCE_S:  # the remaining leg may lack its ACK
             put_u32(q, AT_DUE, store.wall + ACK_PATIENCE_S)
     return draft
 
 
 def is_behind(payload: bytes, store: DialogStore, leg: int, from_caller: bool) -> bool:
-    """Whether somebody hangs up a call whose answer went by a node that has not told us of it.
+    """Return True if a BYE implies a 2xx that passed through another node unreplicated.
 
-    A callee hangs up only what it has answered (RFC 3261 §15). A caller may end what still rings;
-    then this node is the one that has seen it ring.
+    A callee sends BYE only after answering (RFC 3261 §15). A caller may also end an early dialog,
+    but then this node is the one that saw it ring.
     """
     p = payload
     if p[leg + LEG_STATE] != EARLY:
@@ -334,7 +338,7 @@ def is_behind(payload: bytes, store: DialogStore, leg: int, from_caller: bool) -
 
 
 def answered_unheard(payload: bytes, store: DialogStore, leg: int, wall_ms: int) -> bytes:
-    """The record with an answer that went by another node, as of the first message after it."""
+    """Return the record with a leg marked as answered at `wall_ms` through another node."""
     p = payload
     draft = drafted(payload)
     draft[leg + LEG_STATE] = CONFIRMED_NA
@@ -348,7 +352,7 @@ def answered_unheard(payload: bytes, store: DialogStore, leg: int, wall_ms: int)
 def close(
     draft: bytearray, store: DialogStore, reason: int, ended_ms: int, cancelled: bool
 ) -> None:
-    """All of it has ended, whoever still rings included; the record stays for late messages."""
+    """End a call and all its legs, keeping the record for a while for late messages."""
     p = draft
     end_all(draft, reason, ended_ms)
     unanswered = get_u32(p, AT_FLAGS) & UNFINISHED
@@ -358,7 +362,7 @@ def close(
 
 
 def moved(payload: bytes, leg: int, caller: bool, contact: bytes, reached: bytes) -> bytes:
-    """The record with another remote target of one side, and another place where that is."""
+    """Return the record with a new remote target and real address for one party."""
     if not contact:
         return payload
     if caller:
@@ -375,7 +379,7 @@ def moved(payload: bytes, leg: int, caller: bool, contact: bytes, reached: bytes
 
 
 def as_sent(payload: bytes, contact: bytes, from_uri: bytes, to_uri: bytes) -> bytes:
-    """The record with what the INVITE went on with that is not as it came; empty: that is."""
+    """Return the record with the INVITE's rewritten Contact, From and To URIs, if not empty."""
     for field, value in ((CONTACT, contact), (MANGLED_FROM, from_uri), (MANGLED_TO, to_uri)):
         if value and len(value) <= DIALOG_URI_BYTES and string(payload, field) != value:
             payload = with_string(payload, field, value)
@@ -383,7 +387,7 @@ def as_sent(payload: bytes, contact: bytes, from_uri: bytes, to_uri: bytes) -> b
 
 
 def confirmed_legs(payload: bytearray) -> int:
-    """How many callees have answered and not hung up."""
+    """Return the number of callee legs that are answered and have not ended."""
     p = payload
     count = 0
     at = HEAD

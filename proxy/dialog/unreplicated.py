@@ -1,4 +1,4 @@
-"""Calls of which another node has yet to tell, while somebody here hangs up already."""
+"""Placeholder for a dialog whose BYE arrives before its record is replicated to this node."""
 
 from __future__ import annotations
 
@@ -18,9 +18,9 @@ def untold_call(
     from_caller: bool = True,
     did: bytes = b"",
 ) -> Dialog:
-    """What stands for such a call: each change of it waits for the record, for some seconds.
+    """Return a placeholder `Dialog` whose changes are retried until the record arrives.
 
-    Without a did the tags may be the other way round.
+    Retries stop after `AWAITED_MS`. Without a dialog ID, the two tags may be swapped.
     """
     key = key_of(call_id, caller)
     ringing = Leg(callee, state=DialogState.EARLY)

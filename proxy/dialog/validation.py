@@ -1,4 +1,4 @@
-"""Whether a request inside a dialog is what its sender may send (OpenSIPS' validate_dialog)."""
+"""Validation of in-dialog requests against the dialog state (OpenSIPS' validate_dialog)."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ if not cython.compiled:
 
 
 class Validity(IntEnum):
-    """What is wrong with a request, by OpenSIPS' numbers."""
+    """Result of validating an in-dialog request, with OpenSIPS' return codes."""
 
     VALID = 1
     BAD_CSEQ = -1
@@ -36,14 +36,14 @@ class Validity(IntEnum):
 
 
 def remote_target(dialog: Dialog) -> bytes:
-    """The Contact of whoever the request goes to for which a dialog was found."""
+    """Return the Contact of the recipient of the request that `dialog` was matched for."""
     if dialog.from_caller:
         return leg_string(dialog.payload, dialog.leg, LEG_CONTACT)
     return string(dialog.payload, CONTACT)
 
 
 def other_side(dialog: Dialog) -> tuple[bytes, list[bytes]]:
-    """Where that request has to go: remote target, route set."""
+    """Return the remote target and route set of the matched request's recipient."""
     if dialog.from_caller:
         routes = leg_string(dialog.payload, dialog.leg, LEG_ROUTES)
     else:
@@ -52,11 +52,11 @@ def other_side(dialog: Dialog) -> tuple[bytes, list[bytes]]:
 
 
 def validate(dialog: Dialog, request: Message, request_uri: bytes, routes: list[bytes]) -> Validity:
-    """Judge a request by CSeq, Request-URI and the Route that is left behind us."""
+    """Check an in-dialog request's CSeq, Request-URI and remaining Route headers."""
     if dialog.leg < 0:
         return Validity.NO_DIALOG
     at = LEG_CALLER_CSEQ if dialog.from_caller else LEG_CSEQ
-    # The same number is the same request, which another proxy may send back to us.
+    # An equal CSeq is the same request, which may spiral back through another proxy.
     last = get_u32(dialog.payload, dialog.leg + at)
     if request.method != "ACK" and (request.cseq < last or request.cseq == 0):
         return Validity.BAD_CSEQ
@@ -72,12 +72,12 @@ def validate(dialog: Dialog, request: Message, request_uri: bytes, routes: list[
 
 
 def uri_of(route: bytes) -> bytes:
-    """The URI of a Route value."""
+    """Return the URI of a Route value."""
     return parse_name_addr(route).uri
 
 
 def same_place(one: bytes, other: bytes) -> bool:
-    """Whether two URIs name the same user at the same host and port."""
+    """Return True if two URIs have the same user, host and port."""
     if one == other:
         return True
     try:

@@ -1,4 +1,4 @@
-"""Gateways: carriers, media servers and registrars that requests are brought to in sets.
+"""Gateway sets: routing requests to carriers, media servers and upstream registrars.
 
-Pure: which one is next, whether it is alive, and how many calls it may get.
+This package does no I/O. It covers gateway selection, health and call limits.
 """

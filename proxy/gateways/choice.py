@@ -1,7 +1,8 @@
-"""Which gateway of a set a request is brought to, and which comes next when that one fails.
+"""Gateway selection and failover order within a gateway set.
 
-Looked at anew each time: one that has gone down since the first choice is no longer one. The usual
-choice takes no longer among a hundred: it is made among all, and holds if that gateway is ready.
+Health is checked again at each step, so a gateway that has gone down since the first choice is
+skipped. The first choice stays fast even with a hundred gateways: it is made among all members and
+used if that gateway is available.
 """
 
 from __future__ import annotations
@@ -17,16 +18,16 @@ from proxy.shm.mixing import fnv1a, mix
 if not cython.compiled:
     from math import log
 
-WEIGHT = 0  # by weight, drawn
-FREE = 1  # the one with the largest part of its capacity left
-LISTED = 2  # as they stand in the configuration
+WEIGHT = 0  # random, in proportion to weight
+FREE = 1  # largest fraction of free capacity
+LISTED = 2  # configuration order
 ORDERS = {"weight": WEIGHT, "free": FREE, "listed": LISTED}
-BY_KEY = 3  # the same one for the same key
+BY_KEY = 3  # the same key always selects the same gateway
 
-_WEIGHT, _LISTED, _BY_KEY = WEIGHT, LISTED, BY_KEY  # for what is compiled
+_WEIGHT, _LISTED, _BY_KEY = WEIGHT, LISTED, BY_KEY  # C constants for compiled code
 _PART = 1.0 / (1 << 53)
-_NEVER = 1 << 30  # a priority that nobody has
-_FEW = 4  # gateways of which each is compared by its free capacity
+_NEVER = 1 << 30  # a value above every real priority
+_FEW = 4  # up to this many gateways, all are compared by free capacity
 
 Uniform = Callable[[], float]
 Load = Callable[[Gateway], int]
@@ -34,11 +35,11 @@ Load = Callable[[Gateway], int]
 
 @cython.cclass
 class Selection:
-    """One request's way through a set.
+    """Iterator over the gateways of a set for one request, in failover order.
 
-    `key` brings all that have the same one to the same gateway: each member's score is a hash of
-    both, the highest wins. So every node chooses alike, and a member that comes or goes moves only
-    its own share (rendezvous hashing).
+    Requests with the same `key` go to the same gateway: each member is scored by a hash of the key
+    and its name, and the highest score wins (rendezvous hashing). Every node chooses alike, and
+    adding or removing a member moves only that member's keys.
     """
 
     def __init__(
@@ -60,10 +61,11 @@ class Selection:
         self.load = load
         self.hash = 0 if key is None else mix(fnv1a(key, 0))
         self.seen: list[Gateway] = []
-        self.any = not self.has_ready(wall_ms)  # probes are wrong more often than all are dead
+        # if all seem down, try them anyway: the health checks are more likely wrong
+        self.any = not self.has_ready(wall_ms)
 
     def has_ready(self, wall_ms: int) -> bool:
-        """Whether any gateway is likely to take a request."""
+        """Return True if any gateway is enabled and available."""
         for gateway in self.members:
             if not self.table.is_disabled(gateway.row) and self.table.is_ready(
                 gateway.row, wall_ms
@@ -72,7 +74,7 @@ class Selection:
         return False
 
     def next(self, wall_ms: int) -> Gateway | None:
-        """The next gateway to try, each one once; None when there is none left."""
+        """Return the next gateway to try, or None when all have been tried or are unavailable."""
         if not self.seen and self.first:
             usual = self.usual()
             if not self.table.is_disabled(usual.row) and (
@@ -103,7 +105,7 @@ class Selection:
         return chosen
 
     def usual(self) -> Gateway:
-        """The first choice where all are ready: who is drawn then, or scores highest."""
+        """Return the first-choice gateway, assuming that all gateways are available."""
         first = self.first
         last = len(first) - 1
         if last == 0 or self.order == _LISTED:
@@ -121,7 +123,7 @@ class Selection:
         return first[low]
 
     def draw(self, among: list[Gateway]) -> Gateway:
-        """One by weight."""
+        """Return a random gateway from `among`, in proportion to its weight."""
         total = 0
         for gateway in among:
             total += gateway.weight
@@ -133,10 +135,10 @@ class Selection:
         return among[len(among) - 1]
 
     def highest(self, among: list[Gateway]) -> Gateway:
-        """The one with the highest score; of equal ones any.
+        """Return the gateway with the best key score or the most free capacity.
 
-        Of many by their free capacity, two that are drawn: comparing takes time, and the freer of
-        two keeps a hundred about equally full.
+        Ties in capacity are broken at random. In a large set only two random gateways are compared,
+        which is faster and still balances a hundred gateways about evenly.
         """
         if self.order == _BY_KEY:
             return self.kept_by_key(among)
@@ -158,7 +160,7 @@ class Selection:
         return chosen
 
     def kept_by_key(self, among: list[Gateway]) -> Gateway:
-        """The one with the highest score for this key; of equal weights the highest hash has it."""
+        """Return the gateway with the highest rendezvous hash score for the request's key."""
         chosen = among[0]
         highest = mix(self.hash ^ chosen.hash)
         for gateway in among:
@@ -172,14 +174,18 @@ class Selection:
         return chosen
 
     def two_of(self, among: list[Gateway]) -> list[Gateway]:
-        """Two of them."""
+        """Return two different gateways chosen at random."""
         size = len(among)
         one = int(self.uniform() * size)
         other = int(self.uniform() * (size - 1))
         return [among[one], among[other + (other >= one)]]
 
     def free_part(self, gateway: Gateway) -> float:
-        """How much of its capacity is free; without one, fewer calls for its weight are better."""
+        """Return a gateway's fraction of free capacity.
+
+        Without a call limit, return minus its calls per unit of weight, so that fewer calls score
+        higher.
+        """
         calls: int = self.load(gateway)
         if gateway.calls > 0:
             return 1.0 - float(calls) / gateway.calls
@@ -187,7 +193,7 @@ class Selection:
 
 
 def score_of(drawn: int, weight: int) -> float:
-    """A number between 0 and infinity; who has twice the weight wins twice as often."""
+    """Return the weighted rendezvous score of a hash; twice the weight wins twice as often."""
     if weight < 1:
         return -1.0
     return -weight / log(((drawn >> 11) + 0.5) * _PART)

@@ -1,4 +1,4 @@
-"""A gateway as its operator describes it, as workers use it, and the sets that it stands in."""
+"""Gateway definitions, their runtime form in workers, and gateway sets."""
 
 from __future__ import annotations
 
@@ -10,21 +10,21 @@ import cython
 from proxy.registrar.lookup import Target, target_for
 from proxy.shm.mixing import fnv1a, mix
 
-# When a gateway of a table is asked, by its probe_mode there.
+# When a gateway from a database table is health-checked, according to its probe_mode.
 ASKED_ALWAYS: Final = 0
 ASKED_WHILE_DOWN: Final = 1
 ASKED_NEVER: Final = 2
-RELEASED: Final = 21  # fields of an entry that processes of earlier versions know
-ACCOUNT: Final = (  # by which we register there, in the order that messages and sums of it have
+RELEASED: Final = 21  # number of `GatewayEntry` fields that earlier versions know
+ACCOUNT: Final = (  # fields for outbound registration, in the order used by messages and checksums
     *("registrar", "uri", "aor", "contact", "contact_params", "third_party_registrant"),
     *("register", "socket", "username", "password"),
 )
 
 
 class GatewayEntry(NamedTuple):
-    """One gateway, whether a section describes it or a row; all that anybody knows of it is here.
+    """The complete definition of one gateway, from a configuration section or a table row.
 
-    New fields come last. Beside them a setting needs its declaration, or the reader of its column.
+    Add new fields at the end. Each also needs a setting declaration or a column reader.
     """
 
     name: str
@@ -39,61 +39,61 @@ class GatewayEntry(NamedTuple):
     socket: str = ""
     attrs: str = ""
     description: str = ""
-    number: int = 0  # of its row
-    resource: str = "calls"  # what load_balancer calls its capacity
+    number: int = 0  # ID of its database row
+    resource: str = "calls"  # load_balancer's name for its capacity
     username: str = ""
     password: str = ""
-    register: int = 0  # seconds for which we register there; 0: we do not
-    registrar: str = ""  # if that is not its uri
+    register: int = 0  # expiry of our outbound registration in seconds; 0 = do not register
+    registrar: str = ""  # only if different from `uri`
     aor: str = ""
     contact: str = ""
-    tag: str = ""  # the node that is active for it registers
-    contact_params: str = ""  # of the header, with their semicolons
-    third_party_registrant: str = ""  # who registers the aor, if it does not do so itself
-    probing: int = ASKED_ALWAYS  # when it is asked whether it is up
-    our_name: str = ""  # host and port by which it knows us
+    tag: str = ""  # sharing tag; the node that is active for it registers
+    contact_params: str = ""  # Contact header parameters, including semicolons
+    third_party_registrant: str = ""  # registrant for third-party registration
+    probing: int = ASKED_ALWAYS  # when it gets OPTIONS pings
+    our_name: str = ""  # the host and port that we advertise to it
 
     @property
     def resources(self) -> dict[str, int]:
-        """How many calls it takes of each kind, as load_balancer tells kinds apart."""
+        """The concurrent call limit for each load_balancer resource."""
         parts = [each.partition("=") for each in self.resource.split(";") if each.strip()]
         return {name.strip(): int(most or self.calls) for name, _, most in parts}
 
     @property
     def counted_apart(self) -> dict[bytes, int]:
-        """The same by what the calls of each kind are counted as; none where there is one kind."""
+        """The call limits by profile value for each resource; empty if there is only one."""
         if "=" not in self.resource:
             return {}
         return {counted_as(self.name, each).encode(): n for each, n in self.resources.items()}
 
     @property
     def account(self) -> tuple[Any, ...]:
-        """What it is to be registered anew for when it changes."""
+        """The registration fields; a change in any of them requires a new REGISTER."""
         return tuple(getattr(self, each) for each in ACCOUNT)
 
     @property
     def row(self) -> tuple[Any, ...]:
-        """How it is published, as earlier versions read it."""
+        """The fields that earlier versions can read, as a tuple for publishing."""
         return tuple(self)[:RELEASED]
 
     @property
     def later(self) -> dict[str, Any]:
-        """What they do not know, by name."""
+        """The non-empty fields that earlier versions do not know, by name."""
         known = zip(self._fields[RELEASED:], tuple(self)[RELEASED:], strict=True)
         return {name: value for name, value in known if value}
 
 
 @cython.cclass
 class Gateway:
-    """One gateway as a worker chooses it and sends to it; text of the wire is bytes.
+    """Runtime form of a gateway for selection and routing, with SIP strings as bytes.
 
-    `row` is its place in the table of what is known of it (gateway_table.py).
+    `row` is its index in the shared gateway state table.
     """
 
     def __init__(self, entry: GatewayEntry, row: int, keeps_uri: bool = False) -> None:
         self.entry = entry
         self.row = row
-        self.keeps_uri = keeps_uri  # it gets the Request-URI as it is
+        self.keeps_uri = keeps_uri  # forward the Request-URI unchanged
         self.name = entry.name
         self.uri = entry.uri.encode()
         self.weight = entry.weight
@@ -114,7 +114,7 @@ class Gateway:
         return f"<Gateway {self.name} {self.uri.decode('ascii', 'replace')}>"
 
     def target(self, request_uri: bytes, user: bytes, as_dialled: bool = False) -> Target:
-        """Where a request goes that this gateway is to take; `as_dialled`: whatever it strips."""
+        """Return the target for a request to this gateway; `as_dialled` skips strip and prefix."""
         if self.keeps_uri:
             target = target_for(request_uri)
             target.received = self.place
@@ -128,12 +128,15 @@ class Gateway:
 
 
 def counted_as(name: str, resource: str) -> str:
-    """The value of the profile that has the calls of a gateway, or those that need a resource."""
+    """Return the profile value that counts the calls on a gateway or on one of its resources."""
     return f"{name} {resource}" if resource else name
 
 
 def place_of(uri: bytes) -> bytes:
-    """Host, port and parameters; one with a sips: URI is reached by TLS (RFC 3261 §26.2.2)."""
+    """Return a URI's host, port and parameters, adding transport=tls for a sips: URI.
+
+    See RFC 3261 §26.2.2.
+    """
     scheme, _, rest = uri.partition(b":")
     place = rest.rpartition(b"@")[2]
     if scheme.lower() != b"sips":
@@ -144,21 +147,22 @@ def place_of(uri: bytes) -> bytes:
 
 
 class GatewaySet:
-    """Gateways of which any may take a request; `order` is one of choice.ORDERS.
+    """A set of interchangeable gateways; `order` is one of `ORDERS`.
 
-    With `by_turns` all have their turn, whatever their priority: that says who follows when one has
-    failed, as in OpenSIPS' dispatcher.
+    With `by_turns`, any member can be the first choice and priority only orders the failover, as in
+    OpenSIPS' dispatcher.
     """
 
     def __init__(self, members: list[Gateway], order: int, by_turns: bool = False) -> None:
         self.members = members
         self.order = order
         self.by_turns = by_turns
-        self.first: list[Gateway] = []  # those of the lowest priority, once somebody has asked
-        self.sums: list[int] = []  # of their weights, each with all before it
+        # members with the lowest priority value; computed on first use
+        self.first: list[Gateway] = []
+        self.sums: list[int] = []  # cumulative weights of those members
 
     def rank(self) -> list[Gateway]:
-        """Find out who is to be tried first, where all are alive."""
+        """Compute and return the members that are tried first when all are up."""
         lowest = min((each.priority for each in self.members), default=0)
         self.first = [each for each in self.members if self.by_turns or each.priority == lowest]
         self.sums = list(accumulate(each.weight for each in self.first))

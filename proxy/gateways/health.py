@@ -1,7 +1,7 @@
-"""When a gateway is taken to be down, and when to be up again.
+"""Gateway health: the rules for marking a gateway down and up again.
 
-Every call says something about it, and so does every OPTIONS. Any answer that came from the network
-is a sign of life, except 503: by that a gateway says itself that it takes nothing.
+Both calls and OPTIONS pings count as health checks. Any response from the network is a success
+except 503, by which the gateway says that it is unavailable.
 """
 
 from __future__ import annotations
@@ -18,15 +18,15 @@ from proxy.shm.gateway_table import (
     GatewayTable,
 )
 
-SUSPICIOUS = 2  # attempts without a sign of life after which it is asked each second
-TOO_MANY = 3  # after which it is down
-ENOUGH = 2  # signs of life after which it is up again
-RETRY_MS = 30_000  # after which one call may find out what no OPTIONS has
-LONGEST_REST_S = 300  # that a Retry-After is heeded for
+SUSPICIOUS = 2  # consecutive failures after which it is pinged every second
+TOO_MANY = 3  # consecutive failures after which it is down
+ENOUGH = 2  # successes after which it is up again
+RETRY_MS = 30_000  # interval at which one real call may test a gateway that is down
+LONGEST_REST_S = 300  # maximum Retry-After that is honoured
 
 
 def heard(table: GatewayTable, row: int, now_ms: int, wall_ms: int, probed: bool = False) -> bool:
-    """A gateway has given a sign of life, to a probe or to a call; True if it has come back."""
+    """Record a gateway's response to a ping or call; return True if it is now up again."""
     table.put_time(row, HEARD_AT, now_ms)
     if probed:
         table.put(row, ANSWERS_PROBES, 1)
@@ -45,10 +45,10 @@ def heard(table: GatewayTable, row: int, now_ms: int, wall_ms: int, probed: bool
 def missed(
     table: GatewayTable, row: int, reason: bytes, wall_ms: int, probed: bool = False
 ) -> bool:
-    """A call, or a probe, got no sign of life out of a gateway; True if it is down from now on.
+    """Record a failed call or ping; return True if the gateway has now gone down.
 
-    Some carriers answer calls and no OPTIONS. Of one that has never answered any, silence to a
-    probe says nothing as soon as a call has found it alive.
+    Some carriers accept calls but ignore OPTIONS. Failed pings are therefore ignored for a gateway
+    that has responded to a call but never to a ping.
     """
     if probed and table.time(row, HEARD_AT) and not table.get(row, ANSWERS_PROBES):
         return False
@@ -61,7 +61,7 @@ def missed(
 
 
 def switch(table: GatewayTable, row: int, down: bool, reason: bytes, wall_ms: int) -> bool:
-    """Find a gateway to be down, or up; True for the one process that says so first."""
+    """Mark a gateway as down or up; return True only in the process that changed the state."""
     table.put(row, ANSWERS, 0)
     table.put_time(row, RETRY_AT, wall_ms + RETRY_MS)
     if not table.exchange(row, DOWN, not down, down):
@@ -72,17 +72,17 @@ def switch(table: GatewayTable, row: int, down: bool, reason: bytes, wall_ms: in
 
 
 def rest(table: GatewayTable, row: int, seconds: int, wall_ms: int) -> None:
-    """A gateway has asked not to be sent anything for so long (RFC 3261 §21.5.4)."""
+    """Suspend a gateway for the time that its Retry-After requests (RFC 3261 §21.5.4)."""
     table.put_time(row, RESTS_UNTIL, wall_ms + 1_000 * min(seconds, LONGEST_REST_S))
 
 
 def try_down(table: GatewayTable, row: int, wall_ms: int) -> None:
-    """A call goes to a gateway that may be down: the next one only after a while."""
+    """Record a call attempt to a gateway and, if it is down, delay the next trial call."""
     if table.get(row, DOWN):
         table.put_time(row, RETRY_AT, wall_ms + RETRY_MS)
 
 
 def retry_after(value: bytes) -> int:
-    """The seconds of a Retry-After header (§20.33), 0 where there are none."""
+    """Return the seconds in a Retry-After value (RFC 3261 §20.33), or 0 if it is invalid."""
     digits = value.partition(b";")[0].partition(b"(")[0].strip()
     return int(digits) if digits.isdigit() and len(digits) < 10 else 0

@@ -1,8 +1,8 @@
-"""Routes by prefix as all processes read them: one file, written whole and never changed.
+"""Prefix routing table in a shared file that all processes read and whose rules never change.
 
-A rule is found by its group and prefix in a hash table, so the longest prefix of a number takes as
-many looks as there are lengths of prefixes. Beside the rules stands a word for each distinct time
-recurrence, which says whether it holds just now; the timekeeper keeps those up to date.
+Rules are stored in a hash table by group and prefix, so a longest-prefix match needs one lookup per
+distinct prefix length. The file also has one word per distinct time recurrence that says whether it
+currently applies; the timekeeper updates these words.
 """
 
 from __future__ import annotations
@@ -22,11 +22,11 @@ LAYOUT = (
 _SEED = 1
 _TIMES_AT = layout.HEADER_BYTES
 _HEAD = 8
-LONGEST = 63  # digits of a prefix
+LONGEST = 63  # maximum digits in a prefix
 
 
 class RouteBook:
-    """The rules and the gateways of one load of the tables."""
+    """The routing rules and gateways from one load of the dynamic routing tables."""
 
     def __init__(self, arena: Arena) -> None:
         self.arena = arena
@@ -40,7 +40,10 @@ class RouteBook:
     def write(
         path: str | None, rules: Mapping[tuple[int, bytes], bytes], times: int, text: bytes
     ) -> RouteBook:
-        """Write the values of groups and prefixes, and a text; all `times` hold at first."""
+        """Create the table from values keyed by (group, prefix) and an accompanying `text`.
+
+        All `times` recurrences start as active.
+        """
         count = 8
         while count < 2 * len(rules):
             count *= 2
@@ -75,11 +78,11 @@ class RouteBook:
 
     @property
     def text(self) -> bytes:
-        """What was written beside the rules."""
+        """The text stored together with the rules."""
         return self.arena.copy(self._text_at, self._text_bytes)
 
     def matches(self, group: int, number: bytes) -> Iterator[tuple[bytes, bytes]]:
-        """The prefixes of a number that have rules in a group, the longest first, and those."""
+        """Yield (prefix, value) for each prefix of `number` in a group, longest first."""
         for length in range(min(len(number), LONGEST), -1, -1):
             if self._lengths >> length & 1:
                 found = self.find(group, number[:length])
@@ -87,7 +90,7 @@ class RouteBook:
                     yield number[:length], found
 
     def find(self, group: int, prefix: bytes) -> bytes | None:
-        """The value of one group and prefix."""
+        """Return the value stored for exactly this group and prefix, or None."""
         key = _key(group, prefix)
         hashed = fold(key, _SEED)
         index = hashed % self._slots
@@ -101,11 +104,11 @@ class RouteBook:
         return None
 
     def holds(self, time: int) -> bool:
-        """Whether a time recurrence holds just now."""
+        """Return True if the time recurrence with index `time` currently applies."""
         return self.arena.u32(_TIMES_AT + 4 * time) != 0
 
     def set_holds(self, time: int, holds: bool) -> None:
-        """Say so; the timekeeper's alone."""
+        """Set whether a time recurrence currently applies. Only the timekeeper calls this."""
         self.arena.put_u32(_TIMES_AT + 4 * time, holds)
 
 
@@ -114,5 +117,5 @@ def _key(group: int, prefix: bytes) -> bytes:
 
 
 def _padded(length: int) -> int:
-    """The room that a record with so many bytes takes."""
+    """Return the size of a record with `length` bytes of data, with header and padding."""
     return (_HEAD + length + 7) // 8 * 8

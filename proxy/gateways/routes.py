@@ -1,7 +1,7 @@
-"""Which gateways carry a call to a number: OpenSIPS' dynamic routing.
+"""Dynamic routing, as in OpenSIPS' drouting: choose the gateways for a dialled number.
 
-Of the rules in the caller's group with the longest prefix of the number that hold just now, the one
-with the highest priority counts. It lists gateways and carriers; a carrier is a list of gateways.
+Among the currently active rules of the caller's group with the longest matching prefix, the one
+with the highest priority wins. A rule lists gateways and carriers; a carrier is a list of gateways.
 """
 
 from __future__ import annotations
@@ -17,22 +17,22 @@ BY_WEIGHT = "W"
 ALWAYS = -1
 
 Uniform = Callable[[], float]
-Listed = list[tuple[str, int]]  # names with weights; that of a carrier begins with #
+Listed = list[tuple[str, int]]  # (name, weight) pairs; a carrier's name starts with #
 
 
 class Rule(NamedTuple):
-    """A row of dr_rules as it stands in the book."""
+    """A dynamic routing rule, from a row of dr_rules."""
 
     id: int
     priority: int
-    time: int  # number of its recurrence, or ALWAYS
-    order: str  # W: by weight; else as listed
+    time: int  # index of its time recurrence, or `ALWAYS`
+    order: str  # "W" = by weight; otherwise in listed order
     listed: Listed
     attrs: str = ""
 
 
 class Carrier(NamedTuple):
-    """A row of dr_carriers."""
+    """A carrier (a named list of gateways), from a row of dr_carriers."""
 
     enabled: bool
     only_first: bool
@@ -42,7 +42,7 @@ class Carrier(NamedTuple):
 
 
 class Routes(GatewaySet):
-    """The gateways for one call, in the order of trying; false when there are none."""
+    """The gateways for one call, in failover order. The object is false if it is empty."""
 
     def __init__(self, members: list[Gateway], prefix: str = "", rule: Rule | None = None) -> None:
         super().__init__(members, LISTED)
@@ -55,7 +55,7 @@ class Routes(GatewaySet):
 
 
 class Router:
-    """Finds routes in a book; `decode` makes the rules of what stands there."""
+    """Dynamic routing lookup in a `RouteBook`; `decode` parses a stored value into rules."""
 
     def __init__(
         self,
@@ -69,28 +69,28 @@ class Router:
         self.book = book
         self.gateways = gateways
         self.carriers = carriers
-        self.groups = groups  # of users: name@domain, or the name alone
+        self.groups = groups  # group ID by user@domain or by user name
         self._decode = decode
         self._is_enabled = is_enabled or (lambda name: carriers[name].enabled)
 
     def group_of(self, user: str, domain: str) -> int:
-        """The group of a caller, 0 for one who is in none."""
+        """Return a caller's routing group, or 0 if the caller has none."""
         found = self.groups.get(f"{user}@{domain.removesuffix('.')}")
         return self.groups.get(user, 0) if found is None else found
 
     def rule_for(self, number: str, group: int) -> tuple[str, Rule] | None:
-        """The rule that decides where a number goes, and its prefix."""
+        """Return (matched prefix, rule) for a number, or None if no rule applies."""
         digits = number.encode()
         for prefix, value in self.book.matches(group, digits):
             if not prefix and digits.startswith(b"+"):
-                break  # no rule is written with a +
-            for rule in self._decode(value):  # by falling priority
+                break  # no rule matched with the +, so retry without it
+            for rule in self._decode(value):  # in order of decreasing priority
                 if rule.time == ALWAYS or self.book.holds(rule.time):
                     return prefix.decode(), rule
         return self.rule_for(number.lstrip("+"), group) if digits.startswith(b"+") else None
 
     def routes(self, number: str, group: int, uniform: Uniform) -> Routes:
-        """The gateways for a number, without those that no table knows."""
+        """Return the gateways for a number, skipping names that are not defined."""
         found = self.rule_for(number, group)
         if found is None:
             return Routes([])
@@ -117,7 +117,7 @@ class Router:
 
 
 def ordered(listed: Listed, order: str, uniform: Uniform) -> list[str]:
-    """Names as they stand, or drawn by weight one after the other."""
+    """Return the names in listed order, or in weighted random order if `order` is "W"."""
     if order != BY_WEIGHT:
         return [name for name, _ in listed]
     left = list(listed)

@@ -1,4 +1,4 @@
-"""Which gateway a request comes from: by its address, whatever port it uses."""
+"""Identification of the gateway that sent a request, by its source address."""
 
 from __future__ import annotations
 
@@ -8,21 +8,21 @@ from typing import Final
 from proxy.gateways.gateway import Gateway
 from proxy.sip.address import Address
 
-ANY: Final = None  # of our listeners, or of their ports
+ANY: Final = None  # wildcard for our listener or the gateway's port
 Place = tuple[bytes | None, int | None]
 
 
 class GatewaySources:
-    """The addresses of all gateways."""
+    """Index from source addresses to gateways."""
 
     def __init__(self) -> None:
-        # by host, then by our listener and their port: who is there, in the order of the sets
+        # host -> (our listener, the gateway's port) -> gateways, in the order of the sets
         self._places: dict[bytes, dict[Place, dict[Gateway, None]]] = {}
         self._known: dict[Gateway, tuple[Address, ...]] = {}
         self.hosts = self._places.keys()  # a live view: the IP addresses of all gateways
 
     def add(self, gateway: Gateway, addresses: Iterable[Address]) -> None:
-        """A gateway is at these addresses, and at no others any more."""
+        """Set a gateway's addresses, replacing any earlier ones."""
         found = tuple(addresses)
         before = self._known.get(gateway, ())
         if found == before:
@@ -40,7 +40,7 @@ class GatewaySources:
                 places.setdefault(place, {})[gateway] = None
 
     def by_name(self) -> dict[str, tuple[Address, ...]]:
-        """Where each gateway is."""
+        """Return the addresses of each gateway, by gateway name."""
         return {gateway.name: addresses for gateway, addresses in self._known.items()}
 
     def at(self, host: bytes) -> set[Gateway]:
@@ -48,9 +48,9 @@ class GatewaySources:
         return set(self._places.get(host, {}).get((ANY, ANY), ()))
 
     def find(self, source: Address, socket: bytes) -> Gateway | None:
-        """The gateway at an address, for a request that came to our listener `socket`.
+        """Return the gateway at `source` for a request received on listener `socket`, or None.
 
-        Of several at one address the one that has this listener; then the one with the port.
+        If several gateways share the host, a matching listener is preferred, then a matching port.
         """
         places = self._places.get(source.host)
         if places is None:
@@ -62,6 +62,6 @@ class GatewaySources:
 
 
 def places_of(gateway: Gateway, address: Address) -> tuple[Place, ...]:
-    """All by which a gateway is found at an address."""
+    """Return all (listener, port) keys under which a gateway's address is indexed."""
     own, port = gateway.socket, address.port
     return (own, port), (own, ANY), (ANY, port), (ANY, ANY)

@@ -1,1 +1,1 @@
-"""Bounds on what the network may ask, and the counters that tell when it did."""
+"""Size and rate limits, overload control, and statistics counters."""

@@ -1,4 +1,4 @@
-"""The algorithms of rate-limit pipes, named as OpenSIPS does; docs/limits.md tells them apart."""
+"""IDs and OpenSIPS names of the rate limit algorithms, explained in docs/limits.md."""
 
 from typing import Final
 
@@ -7,14 +7,14 @@ RED: Final = 1
 SBT: Final = 2
 NETWORK: Final = 3
 FEEDBACK: Final = 4
-SECOND: Final = 5  # sipherd's own: so many in any second
+SECOND: Final = 5  # sipherd only: at most N requests in any one second
 
 NAMES: Final = ("TAILDROP", "RED", "SBT", "NETWORK", "FEEDBACK", "SECOND")
 NUMBERS: Final = {name: number for number, name in enumerate(NAMES)} | {"HISTORY": SBT}
 
 
 def number_of(name: str) -> int:
-    """The algorithm of a name, in any case; ValueError for one that does not exist."""
+    """Return the ID of a rate limit algorithm by case-insensitive name, or raise ValueError."""
     number = NUMBERS.get(name.upper())
     if number is None:
         raise ValueError(f"there is no algorithm {name}: use one of {', '.join(NUMBERS)}")

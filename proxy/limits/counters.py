@@ -1,28 +1,29 @@
-"""Every counter of the shared counter matrix: its column, its name, and whether it is a gauge.
+"""Definitions of the statistics counters: shared memory column, name, and gauge flag.
 
-The names are OpenSIPS' (`group:name`, as `get_statistics` prints them), so that what watches an
-OpenSIPS can watch sipherd; the group `sipherd` holds what OpenSIPS has no word for. An upgrade in
-place goes on with the process table of the running version, whose processes count in it meanwhile.
-So a released column never moves: **a new counter stands at the end.** Values that can be derived
-(table fill, uptime) are not counters: the control process computes them when asked.
+The names are those of OpenSIPS (`group:name`, as `get_statistics` prints them), so OpenSIPS
+monitoring works with sipherd. The group `sipherd` holds counters that OpenSIPS lacks.
 
-The text below a counter is what `sipherd ctl help statistics` and the metrics say of it.
+An in-place upgrade keeps the process table while the old processes still write to it, so a released
+column must never move: **add new counters at the end.** Derived values (table usage, uptime) are
+not counters; the control process computes them on demand.
+
+The string below a counter is its help text in `sipherd ctl help statistics` and the metrics.
 """
 
 from typing import Final
 
-MEASURES_AT: Final = 256  # the first column of measures.py, which stand between
-MEASURES: Final = 1_320  # and how many those are
+MEASURES_AT: Final = 256  # first column reserved for the message counts and latency histograms
+MEASURES: Final = 1_320  # number of reserved columns
 _names: list[str] = []
 
 
 def column_of(place: int) -> int:
-    """The column of the counter at this place of `NAMES`."""
+    """Return the shared memory column of the counter at this index of `NAMES`."""
     return place if place < MEASURES_AT else place + MEASURES
 
 
 def counter(name: str) -> int:
-    """The column of a new counter."""
+    """Register a counter and return its shared memory column."""
     _names.append(name)
     return column_of(len(_names) - 1)
 
@@ -49,7 +50,7 @@ BAD_URIS_RCVD: Final = counter("core:bad_URIs_rcvd")
 BAD_MSG_HDR: Final = counter("core:bad_msg_hdr")
 """Messages with a malformed header."""
 
-# sl: answers sent without a transaction
+# sl: stateless responses
 SL_1XX_REPLIES: Final = counter("sl:1xx_replies")
 """Answers of class 1xx without a transaction."""
 SL_2XX_REPLIES: Final = counter("sl:2xx_replies")
@@ -145,7 +146,7 @@ INBOX_WAKEUPS: Final = counter("sipherd:inbox_wakeups")
 INTERNAL_MESSAGES: Final = counter("sipherd:internal_messages")
 """Messages of other processes that workers have read."""
 
-# sipherd: deciding
+# sipherd: routing
 STATELESS_REQUESTS: Final = counter("sipherd:stateless_requests")
 """Requests sent on without a transaction, such as ACKs to 2xx."""
 STATELESS_RESPONSES: Final = counter("sipherd:stateless_responses")
@@ -179,7 +180,7 @@ DNS_QUERIES: Final = counter("sipherd:dns_queries")
 DNS_FAILURES: Final = counter("sipherd:dns_failures")
 """Questions to name servers that failed."""
 
-# sipherd: authenticating
+# sipherd: authentication
 AUTH_ACCEPTED: Final = counter("sipherd:auth_accepted")
 """Requests with the right password."""
 AUTH_CHALLENGES: Final = counter("sipherd:auth_challenges")
@@ -276,7 +277,7 @@ FLOOD_DISPLACED: Final = counter("sipherd:flood_displaced")
 """Sources forgotten while they counted. Rising fast: forged addresses, or raise `[flood]
 capacity`."""
 
-# sipherd: overload. New work that was turned away, by what it was
+# sipherd: overload (shed requests by type)
 SHED_OPTIONS: Final = counter("sipherd:shed_options")
 """OPTIONS refused or dropped because of overload."""
 SHED_REGISTERS: Final = counter("sipherd:shed_registers")
@@ -327,7 +328,7 @@ CDR_WRITTEN: Final = counter("sipherd:cdr_written")
 CDR_FAILURES: Final = counter("sipherd:cdr_failures")
 """Failures to write call detail records. Above 0: is the disk full?"""
 
-# sipherd: other nodes
+# sipherd: cluster
 CLUSTER_FRAMES_SENT: Final = counter("sipherd:cluster_frames_sent")
 """Frames sent to other nodes."""
 CLUSTER_BYTES_SENT: Final = counter("sipherd:cluster_bytes_sent")
@@ -467,7 +468,7 @@ SQL_TOTAL_QUERIES: Final = counter("sql:sql_total_queries")
 CDB_TOTAL_QUERIES: Final = counter("cdb:cdb_total_queries")
 """Questions to Redis."""
 
-# sipherd: requests outside a dialog that got a no, by who has said it (proxy/dialog/rejection_sources.py)
+# sipherd: rejected out-of-dialog requests, by source of the rejection
 REFUSALS_PHONE: Final = counter("sipherd:refusals_phone")
 """Requests outside a call that were refused by a phone."""
 REFUSALS_GATEWAY: Final = counter("sipherd:refusals_gateway")
@@ -542,7 +543,7 @@ FORBIDDEN_REFERS: Final = counter("sipherd:forbidden_refers")
 NAMES: Final = tuple(_names)
 COUNT: Final = len(NAMES)
 BY_NAME: Final = {name: column_of(place) for place, name in enumerate(NAMES)}
-# set to 0 in the row of a process that died
+# Gauges are reset to 0 in the row of a process that has exited.
 GAUGES: Final = frozenset(
     {
         *(TM_INUSE_TRANSACTIONS, STREAMS_OPEN, CERTIFICATE_DAYS_LEFT, SHMEM_MAX_USED_SIZE),

@@ -1,16 +1,16 @@
-"""Overload control: how much of the new work is turned away, by how long messages have waited.
+"""Overload control: shed a fraction of new requests based on queueing delay.
 
-The measure is the standing queue: how old the oldest message was in turns that could not take in
-all that waited. What a turn empties was a burst, or somebody else had the processor. When the
-least of a tenth of a second stays above the target, a PI controller in the manner of PIE
-(RFC 8033) moves `pressure`, the share of the work that is new which has to go; the least
-important goes first. What belongs to something under way is never turned away.
+The input is the standing queue delay: the age of the oldest message in loop iterations that could
+not drain the queue. A queue that one iteration drains was only a burst or a scheduling delay. When
+the minimum delay over 0.1 s stays above the target, a PI controller modelled on PIE (RFC 8033)
+adjusts `pressure`, the fraction of new work to shed. The least important requests are shed first.
+Messages of existing dialogs and transactions are never shed.
 
-What has waited for several times the target, while there is pressure, goes first of all: it would
-be served late, and at the beginning of an overload that is most of what waits.
+Under pressure, requests that have waited several times the target are shed before all others. They
+would be served late, and at the start of an overload they make up most of the queue.
 
-Which requests go is drawn from their bytes: a retransmission has the fate of its original, so
-that what was not answered does not come in half a second late after all.
+A hash of the request's bytes selects which requests are shed. A retransmission is therefore treated
+like its original, and a dropped request is not admitted half a second later.
 """
 
 from __future__ import annotations
@@ -19,33 +19,33 @@ from typing import Final, NamedTuple
 
 import cython
 
-# What a request is, to whoever has to choose.
-ESTABLISHED: Final = 0  # of a dialog or a transaction: served, whatever happens
+# Request classes for load shedding.
+ESTABLISHED: Final = 0  # part of a dialog or transaction: never shed
 OPTIONS: Final = 1
-REGISTER: Final = 2  # of nobody we know
+REGISTER: Final = 2  # from an unknown user agent
 INVITE: Final = 3
 OTHER: Final = 4
-REFRESH: Final = 5  # a REGISTER of a phone that is registered, or shows credentials
+REFRESH: Final = 5  # REGISTER from a registered phone, or with credentials
 KINDS: Final = 6
 
-AGED: Final = 5  # times the target: what has waited longer goes before what has just come
+AGED: Final = 5  # requests older than this multiple of the target are shed first
 
 ADMIT: Final = 0
 REFUSE: Final = 1  # with a 503
-DROP: Final = 2  # what is late, or what there is no time to answer
+DROP: Final = 2  # the request is stale, or there is no capacity to respond
 
-INTERVAL: Final = 0.05  # seconds between two looks at the queue
-INTEGRAL: Final = 12.5  # of the pressure, per second and second of delay
-PROPORTIONAL: Final = 5.0  # together critically damped, with a time constant of 0.2 s
-EASING: Final = 0.93  # what is left of the pressure after an interval without a queue, as in PIE
-LONGEST: Final = 0.2  # an interval that was longer counts as this
-EVERYTHING: Final = 65_536  # draws are below
+INTERVAL: Final = 0.05  # seconds between controller updates
+INTEGRAL: Final = 12.5  # pressure change per second, per second of excess delay
+PROPORTIONAL: Final = 5.0  # critically damped with the integral gain; time constant 0.2 s
+EASING: Final = 0.93  # pressure factor after an interval without a queue, as in PIE
+LONGEST: Final = 0.2  # cap on the elapsed time used in an update
+EVERYTHING: Final = 65_536  # exclusive upper bound of the 16-bit hash value
 DRAWN_BYTES: Final = 256  # the first line and the topmost Via, with its branch
-AGES: Final = 1_000.0  # seconds: more than any message waits
+AGES: Final = 1_000.0  # seconds; longer than any real queueing delay
 FACTOR: Final = 0x9E3779B1
 MASK: Final = 0xFFFFFFFF
 
-# What goes first, and what one of a kind costs in units of an OPTIONS.
+# Shedding order, and the cost of each request class relative to an OPTIONS.
 _ORDER = (OPTIONS, REGISTER, INVITE, OTHER, REFRESH)
 _RANKS = ((OPTIONS,), (REGISTER, INVITE, OTHER), (REFRESH,))
 _COSTS = {OPTIONS: 1, REGISTER: 1, INVITE: 7, OTHER: 3, REFRESH: 1}
@@ -60,7 +60,10 @@ _MASK = MASK
 
 
 def draw(data: bytes, salt: int) -> int:
-    """A number of 32 bits that is the same each time a request is sent; its upper half decides."""
+    """Return a 32-bit hash of a request's first bytes, the same for each retransmission.
+
+    The upper 16 bits decide whether the request is shed.
+    """
     p = data
     size = min(len(data), _DRAWN_BYTES) & ~3
     value = salt
@@ -74,30 +77,35 @@ def draw(data: bytes, salt: int) -> int:
 
 
 class OverloadRules(NamedTuple):
-    """What an operator decides: seconds, refusals sent per second and worker, and seconds again."""
+    """Overload control settings.
 
-    target: float = 0.005  # that messages may wait
-    stale: float = 0.5  # after which nobody waits for an answer: it has been asked again
+    `answers` is the maximum number of 503 responses per second and worker. The other fields are in
+    seconds.
+    """
+
+    target: float = 0.005  # acceptable queueing delay
+    stale: float = 0.5  # age at which the sender has already retransmitted
     answers: float = 10_000.0
     retry_after: int = 10
 
 
 class Shedder:
-    """What one worker turns away: told of the queue each turn, asked about each new request.
+    """The overload controller of one worker, which decides whether to shed a new request.
 
-    What was received before `aged_before_ns` has waited too long to be served in time, before
-    `late_before_ns` too long to be answered at all; 0 while nothing has.
+    It receives the queueing delay in every loop iteration. A message received before
+    `aged_before_ns` is too old to be served in time; one received before `late_before_ns` is too
+    old to get any response. Both are 0 while no message is that old.
     """
 
     def __init__(self, rules: OverloadRules, salt: int = 0) -> None:
         self.salt = salt & MASK
         self.pressure = 0.0
-        self.silent = 0.0  # the share of what is turned away that gets no answer
-        self.active = False  # whether anything may be turned away just now
-        self.aged = self.late = False  # of the message at hand
+        self.silent = 0.0  # fraction of shed requests that get no response
+        self.active = False  # True if requests may be shed now
+        self.aged = self.late = False  # for the current message
         self.aged_before_ns = self.late_before_ns = 0
-        self.delay = 0.0  # the standing queue, seconds
-        self.turned_away = 0  # since the last look
+        self.delay = 0.0  # standing queue delay in seconds
+        self.turned_away = 0  # since the last controller update
         self._least = AGES
         self._before = 0.0
         self._looked_at = 0.0
@@ -112,14 +120,18 @@ class Shedder:
         self.use_rules(rules)
 
     def use_rules(self, rules: OverloadRules) -> None:
-        """Go by other settings from now on."""
+        """Apply new overload settings."""
         self.target = rules.target
         self.stale = rules.stale
         self.answers = rules.answers
         self.retry_after = rules.retry_after
 
     def observe(self, waited: float, standing: float, now: float) -> None:
-        """A turn: how long its oldest message has waited, and the oldest of a queue not emptied."""
+        """Record the queueing delays of one loop iteration, and update the controller if due.
+
+        `waited` is the age of the oldest message, and `standing` the age of the oldest message of a
+        queue that was not drained, both in seconds.
+        """
         if standing < self._least:
             self._least = standing
         if now >= self._looked_at + INTERVAL:
@@ -127,7 +139,10 @@ class Shedder:
         self.active = self.pressure > 0 or standing > self.target or waited > self.stale
 
     def date(self, waited: float, standing: float, now_ns: int) -> None:
-        """From when on messages have waited too long, in a turn as `observe` was told of."""
+        """Compute the receive times before which messages are too old in this iteration.
+
+        `waited` and `standing` are the values passed to `observe`.
+        """
         self.aged = self.late = False
         self.late_before_ns = now_ns - int(self.stale * 1e9) if waited > self.stale else 0
         self.aged_before_ns = self.late_before_ns
@@ -135,12 +150,12 @@ class Shedder:
             self.aged_before_ns = now_ns - int(AGED * self.target * 1e9)
 
     def note_age(self, received_ns: int) -> None:
-        """The message at hand was received then; 0 where the kernel has not said."""
+        """Classify the current message by its receive time; 0 means no kernel timestamp."""
         self.aged = 0 < received_ns < self.aged_before_ns
         self.late = 0 < received_ns < self.late_before_ns
 
     def look(self, now: float) -> None:
-        """Move the pressure, and what follows from it."""
+        """Run one PI controller step, then update the drop fraction and the thresholds."""
         elapsed = min(now - self._looked_at, LONGEST)
         delay = min(self._least, self._before)
         if self.pressure > 0 or delay > self.target:
@@ -157,14 +172,14 @@ class Shedder:
         self.share_out()
 
     def budget(self, elapsed: float) -> None:
-        """Which share of the refusals remains unsaid, if they are as many as in this interval."""
+        """Compute the fraction of shed requests to drop silently to stay within the 503 rate."""
         granted = self.answers * elapsed
         unsaid = 1.0 - granted / self.turned_away if self.turned_away > granted else 0.0
         self.silent = (self.silent + unsaid) / 2 if unsaid else 0.0
         self.turned_away = 0
 
     def share_out(self) -> None:
-        """What part of each kind has to go, by what has come of it of late."""
+        """Compute the shedding threshold of each request class from its recent load."""
         total = 0.0
         for kind in _ORDER:
             self.shares[kind] = (self.shares[kind] + self.offered[kind] * _COSTS[kind]) / 2
@@ -183,7 +198,7 @@ class Shedder:
             left -= load
 
     def verdict(self, kind: int, drawn: int) -> int:
-        """What becomes of a new request of this kind: ADMIT, REFUSE or DROP."""
+        """Return ADMIT, REFUSE or DROP for a new request with this class and hash."""
         if kind <= 0 or kind >= _KINDS:
             return _ADMIT
         self.offered[kind] += 1
@@ -197,9 +212,9 @@ class Shedder:
         return _DROP if place < threshold * self.silent else _REFUSE
 
     def threshold(self, kind: int) -> int:
-        """Below which draws a kind is turned away."""
+        """Return the hash value below which requests of this class are shed."""
         return self.thresholds[kind]
 
     def unread(self, count: int) -> None:
-        """The kernel has dropped so many for us."""
+        """Count requests that the kernel dropped on this worker's behalf as shed."""
         self.turned_away += count

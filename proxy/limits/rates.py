@@ -1,4 +1,4 @@
-"""The arithmetic of rate limits: plain functions of counts and times, in whole numbers."""
+"""Integer arithmetic for rate limits, as pure functions of counts and times."""
 
 from __future__ import annotations
 
@@ -7,11 +7,12 @@ _LOW = 0xFFFFFFFF
 
 
 def estimate(previous: int, current: int, passed: int, period: int) -> int:
-    """How many fell into the last `period`, of which the newest `passed` is the current one.
+    """Estimate the number of events in a sliding window of length `period`.
 
-    Those of the previous period are taken as evenly spread, so that the count slides and does not
-    drop to nothing at an edge. One that may just have left is not counted: a steady stream at the
-    very limit is never refused.
+    `previous` and `current` are the counts of the last two fixed periods, and `passed` is the time
+    elapsed in the current one. The previous count is assumed to be evenly spread, so the estimate
+    does not drop to zero at a period boundary. An event that may just have left the window is not
+    counted, so a steady stream exactly at the limit is never rejected.
     """
     if previous == 0:
         return current
@@ -19,9 +20,9 @@ def estimate(previous: int, current: int, passed: int, period: int) -> int:
 
 
 def is_among(number: int, part: int, whole: int) -> bool:
-    """Whether the `number`-th is one of `part` out of `whole`, which are evenly spread.
+    """Return True for an evenly spread `part`/`whole` fraction of consecutive numbers.
 
-    Multiples of the golden ratio fill the unit interval as evenly as can be, for every share and
-    also while the share changes.
+    Multiples of the golden ratio cover the unit interval evenly for any fraction, even while the
+    fraction changes.
     """
     return ((number * _GOLDEN) & _LOW) * whole < part << 32

@@ -1,1 +1,1 @@
-"""Address-of-record, bindings, REGISTER and lookup."""
+"""The registrar and location service: REGISTER processing, bindings and lookup."""

@@ -1,4 +1,4 @@
-"""A binding of an address-of-record to a contact, and the record that holds all of one AoR's."""
+"""Bindings of an address of record (AoR), and their encoding as one location record."""
 
 from __future__ import annotations
 
@@ -40,16 +40,16 @@ if not cython.compiled:
     from proxy.shm.named_values import pairs_in
     from proxy.shm.words import get_u16, get_u32, get_u64, put_u16, put_u32, put_u64
 
-MOST_BINDINGS = 255  # one byte of the record says how many
+MOST_BINDINGS = 255  # the count is stored in one byte
 LONGEST_STRING = 0xFFFF
 
 
 class Faults:
-    """What went wrong quietly: plain counts, which the owner adds to its counters now and then."""
+    """Counts of location table errors, which the owner periodically adds to its counters."""
 
     def __init__(self) -> None:
-        self.corrupt = 0  # records read as absent
-        self.conflicts = 0  # commits another process was ahead of
+        self.corrupt = 0  # corrupt records, treated as absent
+        self.conflicts = 0  # commits lost to another process
         self.full = 0
         self.lock_timeouts = 0
 
@@ -57,31 +57,31 @@ class Faults:
 @cython.freelist(64)
 @cython.cclass
 class Binding:
-    """One contact of an AoR with everything a registrar knows of it (design R8)."""
+    """One registered contact of an AoR, with all its registrar state (R8)."""
 
     def __init__(self, contact: bytes, call_id: bytes = b"", cseq: int = 0) -> None:
         self.contact = contact
         self.call_id = call_id
         self.cseq = cseq
-        self.received = b""  # the hostport the REGISTER came from
-        self.path = b""  # Path values, comma-joined: a Route value as it stands
-        self.socket = b""  # our listener's hostport
+        self.received = b""  # source host:port of the REGISTER
+        self.path = b""  # comma-separated Path values, usable directly as Route
+        self.socket = b""  # host:port of our listener
         self.instance = b""  # +sip.instance without its quotes
         self.user_agent = b""
-        self.tag = b""  # the sharing tag that acts for it
+        self.tag = b""  # sharing tag
         self.version = 0
-        self.expires = 0  # wall-clock seconds; 0 = permanent
+        self.expires = 0  # Unix time; 0 = permanent
         self.modified = 0
         self.methods = 0xFFFF_FFFF
         self.reg_id = 0
-        self.q = -1  # thousandths; -1 = not said
+        self.q = -1  # in thousandths; -1 = not given
         self.flags = 0
         self.origin = 0
-        self.silent = False  # it does not answer our pings
-        self.later: dict[bytes, bytes] = {}  # later fields by their names (layout.py)
+        self.silent = False  # it does not respond to NAT pings
+        self.later: dict[bytes, bytes] = {}  # extension fields by name (layout.py)
 
     def is_live(self, now: int) -> bool:
-        """Whether it still holds at `now`."""
+        """Return True if the binding has not expired at `now`."""
         return self.expires == 0 or self.expires > now
 
     def __repr__(self) -> str:
@@ -96,7 +96,7 @@ class Binding:
 
 
 def decode(payload: bytes) -> list[Binding]:
-    """The bindings of a record; CorruptRecord when it is not one."""
+    """Decode a location record into bindings; raise `CorruptRecord` if it is malformed."""
     count = binding_count(payload)
     if count < 0:
         raise CorruptRecord(f"a location record of {len(payload)} bytes is not sound")
@@ -133,7 +133,7 @@ def _decode_one(payload: bytes, at: int) -> Binding:
 
 
 def encode(bindings: list[Binding]) -> bytes:
-    """The record of these bindings, in this order."""
+    """Serialize bindings into a location record, preserving their order."""
     count = len(bindings)
     if not 0 < count <= MOST_BINDINGS:
         raise CorruptRecord(f"a location record cannot hold {count} bindings")

@@ -1,4 +1,4 @@
-"""The bindings a REGISTER leads to, all of them or none (RFC 3261 §10.3-6 and -7)."""
+"""Atomic computation of an AoR's bindings after a REGISTER (RFC 3261 §10.3, steps 6 and 7)."""
 
 from __future__ import annotations
 
@@ -14,36 +14,36 @@ from proxy.sip.uri import Uri, parse_uri, uri_equal
 
 
 class Plan:
-    """The outcome for one AoR: `bindings` to store, unless nothing is to be `written`."""
+    """Result of applying a REGISTER to an AoR: the new `bindings` and what has changed."""
 
     def __init__(self, bindings: list[Binding]) -> None:
         self.bindings = bindings
         self.changed: list[Binding] = []
-        self.repeats = 0  # contacts this very request has bound before
+        self.repeats = 0  # contacts that this same request has already bound (retransmission)
         self.removed = 0
         self.added = 0
-        self.moved = 0  # bindings that are reached elsewhere now
-        self.missed: list[Binding] = []  # to be removed, and perhaps only known elsewhere
+        self.moved = 0  # bindings whose address has changed
+        self.missed: list[Binding] = []  # contacts to remove that only other nodes may know
 
     @property
     def written(self) -> bool:
-        """Whether the record changes. A repeated request has written its tombstones already."""
+        """True if the record must be written. A retransmission's tombstones already exist."""
         return self.changes or (len(self.missed) > 0 and not self.repeats)
 
     @property
     def changes(self) -> bool:
-        """Whether a binding does."""
+        """True if any binding is added, changed or removed."""
         return bool(self.changed) or self.removed > 0
 
     @property
     def news(self) -> int:
-        """What somebody wants to know who asks for a phone's past (Registrar.witness)."""
+        """The kind of history event: 0 none, 1 added, 2 moved, 3 removed."""
         if self.moved or (self.added and self.removed):
             return 2
         return 1 if self.added else 3 if self.removed else 0
 
     def touched(self, binding: Binding) -> bool:
-        """Whether this request has already set `binding`."""
+        """Return True if this request has already added or updated `binding`."""
         for other in self.changed:  # noqa: SIM110 - a closure cannot be compiled here
             if other is binding:
                 return True
@@ -51,7 +51,7 @@ class Plan:
 
 
 def make_plan(live: list[Binding], wanted: Registration) -> Plan:
-    """Apply `wanted` to the live bindings; BadMessage when none of it may happen."""
+    """Apply a REGISTER to the live bindings; raise `BadMessage` if it must be rejected."""
     plan = Plan(live)
     if wanted.star:
         for binding in live:
@@ -65,7 +65,7 @@ def make_plan(live: list[Binding], wanted: Registration) -> Plan:
     for contact in wanted.contacts:
         _apply(plan, contact, wanted)
     if plan.repeats and plan.changes:
-        # Part of it is known under this CSeq and part is not: no retransmission, so out of order.
+        # Only some contacts are known with this CSeq, so it is out of order, not a retransmission.
         raise _out_of_order()
     if plan.added:
         _leave_old_places(plan, wanted)
@@ -88,7 +88,7 @@ def _apply(plan: Plan, contact: ContactValue, wanted: Registration) -> None:
         plan.repeats += 1
         return
     if seconds == 0:
-        # To remove what is not there is to have removed it.
+        # Removing a contact that is not bound succeeds.
         if binding is not None:
             _remove(plan, binding)
         elif wanted.rules.replicated:
@@ -107,7 +107,7 @@ def _apply(plan: Plan, contact: ContactValue, wanted: Registration) -> None:
 
 
 def _named(contact: ContactValue) -> Binding:
-    """A binding that says which one is meant."""
+    """Return a binding with only the fields that identify a contact, for its tombstone."""
     binding = Binding(contact.uri)
     binding.instance = contact.instance
     binding.reg_id = reg_id_of(contact)
@@ -121,10 +121,10 @@ def _remove(plan: Plan, binding: Binding) -> None:
 
 
 def _has_moved(binding: Binding, uri: Uri, wanted: Registration) -> bool:
-    """Whether a flow that is to be removed by its old contact has a new one by now.
+    """Return True if a flow that is being removed by its old contact has a new contact now.
 
     A phone whose address changes binds the new contact and removes the old one, in one request or
-    in two. Both contacts name the one flow.
+    two. Both contacts identify the same flow.
     """
     if _is_equal(binding.contact, uri):
         return False
@@ -135,18 +135,18 @@ def _has_moved(binding: Binding, uri: Uri, wanted: Registration) -> bool:
 
 
 def _place_of(contact: bytes) -> bytes:
-    """The host and port that a contact names."""
+    """Return the host and port of a contact URI."""
     try:
         uri = parse_uri(contact)
     except BadMessage:
-        return contact  # put in by hand, past our checks
+        return contact  # added manually, without validation
     return uri.hostport if uri.port else uri.hostport + b":%d" % SIP_PORT
 
 
 def _leave_old_places(plan: Plan, wanted: Registration) -> None:
-    """Drop the contacts that a phone had elsewhere: +sip.instance tells that it is the same one.
+    """Remove a phone's bindings at other addresses, matched by +sip.instance.
 
-    With a reg-id it may be at several places at once; those are flows, and matched as such.
+    Bindings with a reg-id are flows, which may coexist and are matched separately.
     """
     for new in list(plan.changed):
         if not new.instance or new.reg_id:
@@ -159,12 +159,15 @@ def _leave_old_places(plan: Plan, wanted: Registration) -> None:
                 and _place_of(old.contact) != _place_of(new.contact)
             ):
                 if old.call_id == wanted.call_id and old.cseq >= wanted.cseq:
-                    raise _out_of_order()  # sent from where the phone was before
+                    raise _out_of_order()  # a delayed request from the phone's previous address
                 _remove(plan, old)
 
 
 def _is_repeat(binding: Binding, contact: ContactValue, seconds: int, wanted: Registration) -> bool:
-    """Whether `wanted` made this binding already; BadMessage when it comes out of order."""
+    """Return True if this REGISTER already created the binding, as a retransmission has.
+
+    Raise `BadMessage` if its CSeq is out of order.
+    """
     if binding.call_id != wanted.call_id or wanted.cseq > binding.cseq:
         return False
     if (
@@ -184,9 +187,10 @@ def _out_of_order() -> BadMessage:
 def _matching(
     bindings: list[Binding], contact: ContactValue, uri: Uri, wanted: Registration
 ) -> Binding | None:
-    """The binding `contact` speaks of: its flow (RFC 5626 §6), else an equal URI (§10.3-7).
+    """Return the binding that `contact` refers to, or None.
 
-    A phone that is woken is known by its token, wherever it is (RFC 8599 §5.3).
+    A push client is matched by its token (RFC 8599 §5.3), then a flow by instance and reg-id (RFC
+    5626 §6), then any contact by URI (RFC 3261 §10.3, step 7).
     """
     reg_id = reg_id_of(contact)
     if wanted.pushes and contact.uri in wanted.pushes and not reg_id:
@@ -212,7 +216,7 @@ def _is_equal(stored: bytes, uri: Uri) -> bool:
     try:
         return uri_equal(parse_uri(stored), uri)
     except BadMessage:
-        return False  # put in by hand, past our checks
+        return False  # added manually, without validation
 
 
 def _fill(binding: Binding, contact: ContactValue, wanted: Registration) -> None:
@@ -246,10 +250,10 @@ def _fill(binding: Binding, contact: ContactValue, wanted: Registration) -> None
 
 
 def _make_room(plan: Plan, wanted: Registration) -> None:
-    """Drop the oldest bindings this request does not speak of, or refuse it.
+    """Evict the oldest bindings that this REGISTER does not mention, or reject it with 503.
 
-    Those of the same phone go first, also where others may not: by its Call-ID (§10.2) it is known
-    that gives no instance.
+    Bindings with the same Call-ID belong to the same phone (RFC 3261 §10.2). They are evicted
+    first, even if evicting other phones' bindings is not allowed.
     """
     rules = wanted.rules
     surplus = len(plan.bindings) - rules.max_contacts

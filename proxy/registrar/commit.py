@@ -1,4 +1,4 @@
-"""Into the table with the bindings of an AoR, with what the table has to know of them."""
+"""Committing an AoR's record to the location table, with its expiry time and binding count."""
 
 from __future__ import annotations
 
@@ -8,7 +8,10 @@ from proxy.shm.table import Table
 
 
 def commit_record(table: Table, aor: bytes, stamp: int, record: bytes | None) -> bool:
-    """Put a sound record, or none, in place of the one that `stamp` names (Table.commit)."""
+    """Replace the location record that `stamp` identifies, or delete it if `record` is None.
+
+    Return False if the record has changed in the meantime (see `Table.commit`).
+    """
     if record is None:
         return table.commit(aor, stamp, None, 0, 0)
     count = binding_count(record)
@@ -16,5 +19,5 @@ def commit_record(table: Table, aor: bytes, stamp: int, record: bytes | None) ->
 
 
 def commit_bindings(table: Table, aor: bytes, stamp: int, bindings: list[Binding]) -> bool:
-    """The same with the bindings that the record is made of."""
+    """Encode and commit an AoR's bindings; return False if the record changed meanwhile."""
     return commit_record(table, aor, stamp, encode(bindings) if bindings else None)

@@ -1,8 +1,8 @@
-"""Our domains and addresses, and whose users are found under each.
+"""The local domains and addresses, and the mapping from URIs to AoR keys.
 
-A user is one user by whatever name of this server he is called. Those at our addresses are the
-users of the first domain. Where nothing tells users of different domains apart, whoever is not
-registered under one domain is looked for under the others.
+A user is the same user under any name of this server. A URI with one of our IP addresses refers to
+the first domain. If domains do not have separate users, a user who is not registered in one domain
+is looked up in the others.
 """
 
 from __future__ import annotations
@@ -14,10 +14,11 @@ from proxy.sip.uri import Uri, aor_key, canonical_v6, former_aor_key
 
 
 class Domains:
-    """Asked of every request; `replace` takes over the table's rows while we run.
+    """The domains that this server is responsible for, checked on every request.
 
-    `configured` may hold our addresses as well. `apart` says that alice of one domain is somebody
-    else than alice of another. `hosts` are names of this machine: they mean what its addresses do.
+    `replace` loads the rows of the `domain` table at runtime. `configured` may include our IP
+    addresses. If `apart` is set, alice in one domain and alice in another are different users.
+    `hosts` are names of this machine, treated like its addresses.
     """
 
     def __init__(
@@ -31,13 +32,13 @@ class Domains:
         self.add_hosts(hosts)
 
     def add_hosts(self, hosts: Iterable[bytes]) -> None:
-        """More names of this machine."""
+        """Add host names of this machine."""
         known = (*self.configured, *self.hosts)
         self.hosts += [host for host in dict.fromkeys(hosts) if host not in known]
         self.replace(self.rows)
 
     def replace(self, rows: Sequence[Sequence[bytes | None]]) -> None:
-        """Rows of `domain`, attrs, `accept_subdomain`: beside the configured domains, those."""
+        """Replace the database domains with rows of (domain, attrs, accept_subdomain)."""
         self.rows = rows
         parents = set()
         listed = []
@@ -47,32 +48,33 @@ class Domains:
                 listed.append(name)
                 if (row[2] or b"0") != b"0":
                     parents.add(name)
-        self.parents = frozenset(parents)  # whose subdomains are ours as well
+        self.parents = frozenset(parents)  # domains whose subdomains are local too
         homes = dict.fromkeys(self.hosts, self.first or b"".join(self.configured[:1]))
         for name in (*self.configured, *listed):
             homes[name] = self.first if self.first and is_address(name) else name
         self.homes = homes
-        self.served = frozenset(homes)  # another object after every change
-        # Where else a user may have registered: names, unless they tell users apart, and addresses.
+        self.served = frozenset(homes)  # replaced by a new object on every change
+        # Other hosts under which a user may be registered: addresses, and domains unless they have
+        # separate users.
         others = [name for name in homes if homes[name] == name]
         if self.apart:
             others = [name for name in others if is_address(name)]
         self.others = others[:DOMAINS_SEARCHED]
 
     def serves(self, host: bytes) -> bool:
-        """Whether a host is ours."""
+        """Return True if `host` is a local domain or address."""
         return self.home_of(host) is not None
 
     def home_of(self, host: bytes) -> bytes | None:
-        """The domain whose users are meant by this host of a URI; None: it is none of ours."""
+        """Return the local domain that a URI's host maps to, or None if the host is not local."""
         home = self.homes.get(host)
         return self._odd_home(host) if home is None else home
 
     def _odd_home(self, host: bytes) -> bytes | None:
-        """The same for subdomains, and for other spellings."""
+        """Return the local domain for a subdomain or a non-canonical spelling, or None."""
         if b":" in host:
             return self.homes.get(canonical_v6(host))
-        if host.endswith(b"."):  # a name that says that it is whole (RFC 1034 §3.1)
+        if host.endswith(b"."):  # a fully qualified name (RFC 1034 §3.1)
             host = host[:-1]
         home = self.homes.get(host)
         if home is None and self.parents and self.is_below(host):
@@ -80,7 +82,7 @@ class Domains:
         return home
 
     def is_below(self, host: bytes) -> bool:
-        """Whether a host is a subdomain of one whose subdomains are ours."""
+        """Return True if `host` is a subdomain of a domain that accepts subdomains."""
         while True:
             _, dot, host = host.partition(b".")
             if not dot:
@@ -89,11 +91,11 @@ class Domains:
                 return True
 
     def aor(self, uri: Uri) -> bytes:
-        """The key of the record that holds a user's contacts."""
+        """Return the location table key (AoR) for a URI."""
         return aor_key(uri, self.home_of(uri.host) or b"")
 
     def elsewhere(self, uri: Uri) -> list[bytes]:
-        """The keys under which a user may have registered who has no contact under `aor`."""
+        """Return the other AoR keys to try for a user who has no binding under the main key."""
         found: list[bytes] = []
         if not uri.is_sip or not uri.user or self.home_of(uri.host) is None:
             return found
@@ -106,12 +108,12 @@ class Domains:
 
 
 def plain_domain(written: bytes) -> bytes:
-    """A domain however people write it: in capitals, or with the dot that ends a whole name."""
+    """Normalize a domain name: strip whitespace and a trailing dot, and lower-case it."""
     return written.strip().lower().removesuffix(b".")
 
 
 def is_address(host: bytes) -> bool:
-    """Whether a host is an IP address and no name; the last label of "pbx1" has a letter."""
+    """Return True if `host` is an IP address rather than a name such as "pbx1"."""
     if b":" in host:
         return True
     return host[-1:].isdigit() and host.rpartition(b".")[2].isdigit()

@@ -1,4 +1,4 @@
-"""Changes of the location table that no phone asked for: `ul_add`, `ul_rm`, `ul_rm_contact`."""
+"""Location table changes that are not caused by a REGISTER, such as `ul_add` and `ul_rm`."""
 
 from __future__ import annotations
 
@@ -12,11 +12,11 @@ from proxy.registrar.tombstones import all_of_them, buried, tombstones_of
 from proxy.shm.table import Table
 from proxy.versions.hlc import HybridClock
 
-ATTEMPTS = 64  # an operator's command should not lose to a busy phone
+ATTEMPTS = 64  # high, so that an operator's command wins against a busy phone
 
 
 class Editor:
-    """Who changes what: one node's table, by its rules and its clock."""
+    """Adds, changes and removes bindings in this node's location table outside REGISTER."""
 
     def __init__(self, table: Table, rules: RegistrarRules, clock: HybridClock) -> None:
         self.table = table
@@ -24,7 +24,7 @@ class Editor:
         self.clock = clock
 
     def add(self, aor: bytes, binding: Binding, now: int, now_ms: int) -> None:
-        """Put `binding` beside the live ones of `aor`, in place of one with the same contact."""
+        """Add a binding to an AoR, replacing any binding with the same contact."""
         for _ in range(ATTEMPTS):
             stored, stamp = self._look(aor)
             live = [old for old in stored if old.is_live(now)]
@@ -39,7 +39,10 @@ class Editor:
     def remove_contact(
         self, aor: bytes, contact: bytes, now: int, now_ms: int, received: bytes | None = None
     ) -> bool:
-        """Remove the bindings with this contact, or the one at `received`; False without any."""
+        """Remove an AoR's bindings with this contact; return False if there is none.
+
+        If `received` is given, remove only the binding with that source address.
+        """
         for _ in range(ATTEMPTS):
             stored, stamp = self._look(aor)
             live = [binding for binding in stored if binding.is_live(now)]
@@ -54,7 +57,7 @@ class Editor:
     def mark_silent(
         self, aor: bytes, contact: bytes, silent: bool, now_ms: int, received: bytes | None = None
     ) -> bool:
-        """Say whether a phone leaves our pings unanswered; False when it has no such contact."""
+        """Set whether a contact is unresponsive to NAT pings; return False if it is not bound."""
         for _ in range(ATTEMPTS):
             stored, stamp = self._look(aor)
             version = self._version(stored, now_ms)
@@ -69,7 +72,7 @@ class Editor:
         raise LockTimeout(f"the record of {aor!r} is changing too fast to mark a binding")
 
     def forget_token(self, aor: bytes, token: bytes, now_ms: int) -> None:
-        """Have nobody woken by this token; the contact lives no longer than others."""
+        """Remove a push token from an AoR's bindings and cap their expiry at the normal maximum."""
         latest = now_ms // 1_000 + self.rules.max_expires
         for _ in range(ATTEMPTS):
             stored, stamp = self._look(aor)
@@ -83,7 +86,7 @@ class Editor:
         raise LockTimeout(f"the record of {aor!r} is changing too fast to forget a token")
 
     def remove(self, aor: bytes, now_ms: int) -> bool:
-        """Remove every binding of `aor`; False when it has none here."""
+        """Remove all bindings of an AoR; return False if it has none on this node."""
         for _ in range(ATTEMPTS):
             stored, stamp = self._look(aor)
             gone = [binding for binding in stored if not binding.flags & REMOVED]
@@ -95,7 +98,7 @@ class Editor:
         raise LockTimeout(f"the record of {aor!r} is changing too fast to be removed")
 
     def move(self, former: bytes, aor: bytes, now: int, now_ms: int) -> None:
-        """Bring the live bindings of `former` to `aor`; what is there already stays as it is."""
+        """Move the live bindings from AoR key `former` to `aor`, keeping contacts already there."""
         for binding in self._look(former)[0]:
             known = [old.contact for old in self._look(aor)[0]]
             if binding.is_live(now) and binding.contact not in known:
@@ -107,7 +110,7 @@ class Editor:
         try:
             return ([] if payload is None else decode(payload)), stamp
         except CorruptRecord:
-            return [], stamp  # what nobody can read is overwritten
+            return [], stamp  # a corrupt record is overwritten
 
     def _version(self, stored: list[Binding], now_ms: int) -> int:
         return self.clock.tick(now_ms, max([old.version for old in stored], default=0))
@@ -128,5 +131,8 @@ class Editor:
 
 
 def _is_meant(binding: Binding, contact: bytes, received: bytes | None) -> bool:
-    """Flows may share a contact (RFC 5626 §6), and so do the Call-IDs of `match_call_id`."""
+    """Return True if a binding has this contact and, if given, this source address.
+
+    Several bindings can share a contact: flows (RFC 5626 §6), or Call-IDs with `match_call_id`.
+    """
     return binding.contact == contact and received in (None, binding.received)

@@ -1,4 +1,4 @@
-"""Taking bindings that ran out from the table: the timekeeper's sweep, one AoR at a time."""
+"""Removal of expired bindings from the location table, one AoR at a time, by the timekeeper."""
 
 from __future__ import annotations
 
@@ -12,30 +12,30 @@ from proxy.registrar.replica import BindingsCodec
 from proxy.shm.layout import NOBODY
 from proxy.shm.table import Table
 
-ATTEMPTS = 8  # a record that changes this often between two looks is refreshed, not expired
+ATTEMPTS = 8  # a record that changes this often is being refreshed, not expiring
 FORM = BindingsCodec()
 
 
 class ExpiryHorizon(NamedTuple):
-    """What is too old to be kept."""
+    """Cutoffs that decide which bindings and tombstones have expired."""
 
-    node: int  # ours
-    now: int  # wall seconds
-    grace: int  # what other nodes registered runs out this much later
-    before: int  # tombstones with lower versions are needed no more
+    node: int  # this node's ID
+    now: int  # Unix time
+    grace: int  # bindings registered on other nodes expire this many seconds later
+    before: int  # tombstones with lower versions can be dropped
 
     def is_over(self, expires: int, origin: int) -> bool:
-        """Whether a binding of a node has run out."""
+        """Return True if a binding registered on node `origin` has expired."""
         return 0 < expires <= self.now - (0 if origin == self.node else self.grace)
 
 
 def alone(node: int, now: int) -> ExpiryHorizon:
-    """The horizon of a server without others: nobody could bring back what it removed."""
+    """Return the expiry cutoffs for a standalone server, which needs no tombstones."""
     return ExpiryHorizon(node, now, 0, LAST_VERSION)
 
 
 def expire(table: Table, key: bytes, horizon: ExpiryHorizon, faults: Faults | None = None) -> int:
-    """Remove what ran out from one record; how many bindings that were."""
+    """Remove the expired bindings of one AoR and return their number."""
     for _ in range(ATTEMPTS):
         payload, stamp = table.snapshot(key)
         if payload is None:
@@ -43,7 +43,7 @@ def expire(table: Table, key: bytes, horizon: ExpiryHorizon, faults: Faults | No
         if binding_count(payload) < 0:
             if faults is not None:
                 faults.corrupt += 1
-            # Nobody can read it, and left alone it would be due for ever.
+            # Delete a corrupt record, which would otherwise stay due forever.
             if table.commit(key, stamp, None, 0, 0):
                 return 0
             continue

@@ -1,4 +1,4 @@
-"""Types of the short way of a refresh."""
+"""Cython declarations for the fast path of registration refreshes."""
 
 cimport cython
 
@@ -13,12 +13,12 @@ from proxy.versions.hlc cimport HybridClock
 
 @cython.final
 cdef class UsualRefresh:
-    cdef readonly bytes aor  # of the last refresh
-    cdef public int conflicts  # commits that another process made in vain, not counted yet
-    cdef Domains domains  # that knew `home`
+    cdef readonly bytes aor  # AoR of the last refresh
+    cdef public int conflicts  # commits lost to another process, not yet counted
+    cdef Domains domains  # the object from which `home` was cached
     cdef dict homes
     cdef bytes home
-    cdef bytes allow  # of the last phone; what it stands for
+    cdef bytes allow  # cached Allow value of the last request, and its bit mask
     cdef unsigned int methods
 
     cdef bytes refreshed(

@@ -1,8 +1,8 @@
-"""An ordinary refresh, done in one pass over the datagram and the stored record.
+"""Fast path for a registration refresh, in one pass over the datagram and the stored record.
 
-Nearly every REGISTER prolongs the one binding of a phone and changes nothing else. `refreshed`
-compares the datagram with the record where both lie and writes the new times. Whatever else it
-meets, it gives up before it has changed anything, and save.py, which knows every rule, begins anew.
+Nearly every REGISTER only extends a phone's single binding. `UsualRefresh.refreshed` compares the
+datagram with the record in place and writes the new times. In any other case it gives up without
+changing anything, and the general code in save.py handles the request.
 """
 
 cimport cython
@@ -48,11 +48,11 @@ cdef int REMOVED = layout.REMOVED
 cdef int STRINGS = layout.STRINGS
 cdef int AGENT_BYTES = bounds.USER_AGENT_BYTES
 cdef unsigned int ALL_METHODS = 0xFFFFFFFF
-cdef long long LONGEST = 2_000_000_000  # of what phones ask for, and of reg-id
+cdef long long LONGEST = 2_000_000_000  # upper limit for a requested expiry and for reg-id
 
 
 cdef inline bint has_low_port(Bytes p, int start, int end) noexcept:
-    """Whether a colon has a zero behind it."""
+    """Return True if the byte range contains ":0", as a port 0 does."""
     cdef int at = find_byte(p, start, end, c":") + 1
     while 0 < at < end:
         if p[at] == c"0":
@@ -62,16 +62,16 @@ cdef inline bint has_low_port(Bytes p, int start, int end) noexcept:
 
 
 cdef inline bint takes(Bytes stored, int field, Py_ssize_t *at, Bytes p, Py_ssize_t size) noexcept:
-    """Whether string number `field`, which starts at `at`, is p[:size]; then on to the next."""
+    """Return True if stored string `field` equals `p[:size]`, and advance `at` past it."""
     cdef Py_ssize_t start = at[0]
     at[0] += get_u16(stored, HEAD + AT_LENGTHS + 2 * field)
     return at[0] - start == size and memcmp(stored + start, p, size) == 0
 
 
 cdef inline bint follows(Bytes stored, Py_ssize_t *at, Message message) noexcept:
-    """Whether a request is newer than the last, whose Call-ID starts at `at`; then on to the next.
+    """Return True if a REGISTER is newer than the stored one; advance `at` past the Call-ID.
 
-    A phone that was without power has another Call-ID, and it fits into the place of the old one.
+    A rebooted phone has a new Call-ID, which is accepted if it has the same length as the old one.
     """
     cdef Py_ssize_t start = at[0]
     cdef Py_ssize_t size = PyBytes_GET_SIZE(message.call_id)
@@ -83,7 +83,7 @@ cdef inline bint follows(Bytes stored, Py_ssize_t *at, Message message) noexcept
 
 
 cdef inline void put_call_id(bytes record, bytes call_id) noexcept:
-    """Write it over another of the same length, in a record that nobody else has yet."""
+    """Overwrite the Call-ID with one of equal length, in a record that is not yet shared."""
     cdef char *p = PyBytes_AS_STRING(record)
     cdef Py_ssize_t at = get_u32(<Bytes>p, HEAD + AT_STRINGS)
     cdef int field
@@ -93,7 +93,7 @@ cdef inline void put_call_id(bytes record, bytes call_id) noexcept:
 
 
 cdef inline bint names_source(Message message, Address source) noexcept:
-    """Whether the topmost Via names the host that the request came from."""
+    """Return True if the topmost Via names the request's source host."""
     cdef int at = message.via_at[2]
     cdef Py_ssize_t size = PyBytes_GET_SIZE(source.host)
     return message.via_at[3] - at == size and (
@@ -102,7 +102,7 @@ cdef inline bint names_source(Message message, Address source) noexcept:
 
 
 cdef inline bint is_hidden(Message message, Address source) noexcept:
-    """Whether a phone is reached where its datagrams come from, or by its connection."""
+    """Return True if a phone must be reached at its source address (NAT) or by its connection."""
     return source.transport != 0 or not names_source(message, source)
 
 
@@ -117,7 +117,10 @@ cdef class UsualRefresh:
         self, Table table, Message message, Address source, bytes listener, long long now,
         long long now_ms, RegistrarRules rules, HybridClock clock
     ):
-        """The Contact line of the 200; None where save.py has to decide: nothing has changed."""
+        """Refresh a binding and return the Contact line for the 200.
+
+        Return None, with nothing changed, if the general code must handle the request.
+        """
         cdef Bytes p = message.data
         cdef Bytes stored
         cdef int out[24]
@@ -150,13 +153,13 @@ cdef class UsualRefresh:
             if out[11] - out[10] != 3 or memcmp(p + out[10], b"1.0", 3) != 0:
                 return None
             q = 1000
-        # a contact that names another host than the source may be behind a NAT, or have a name
+        # A contact whose host is not the source may be behind a NAT or use a host name.
         if (
             wish <= 0
             or rules.is_brief(wish)
             or (not hidden and not names_host_in(p, out[2], out[3], source.host))
             or has_low_port(p, out[2] + 4, out[3])
-            # known since before phones were woken, and its token is still to be read
+            # registered before push was enabled, so its token must still be parsed
             or (rules.push is not None and b";pn-" in p[out[2] : out[3]])
         ):
             return None
@@ -187,15 +190,15 @@ cdef class UsualRefresh:
         put_call_id(record, message.call_id)
         if not table.commit(key, stamp, record, until, 1):
             self.conflicts += 1
-            return None  # somebody was faster
+            return None  # another process committed first
         self.aor = key
         return contact_lines(record, 1, <unsigned int>now)
 
     cdef bint is_plain(self, Message message, Address source) noexcept:
-        """Whether a phone sends this itself, with one Contact.
+        """Return True if a REGISTER comes directly from a phone and has a single Contact.
 
-        It is where its Via says, or surely elsewhere: IPv6 has many spellings, and a port alone
-        tells only of some phones.
+        Its Via must clearly match or clearly differ from the source. A different IPv6 spelling or a
+        different port alone is left to the general code.
         """
         cdef int contact = message._first[CONTACT]
         return (
@@ -215,7 +218,7 @@ cdef class UsualRefresh:
         )
 
     cdef bytes key_of(self, Message message, Domains domains):
-        """The address-of-record of a To such as sip:alice@example.com; None for any other."""
+        """Return the AoR for a simple To URI such as sip:alice@example.com, otherwise None."""
         cdef Bytes p = message.data
         cdef int at = message.to_at[2]
         cdef int end = message.to_at[3]
@@ -253,7 +256,7 @@ cdef class UsualRefresh:
         return p[at + 4 : host + size]
 
     cdef unsigned int methods_of(self, Message message, RegistrarRules rules) except? 0:
-        """The bits of Allow, which is nearly always what the last phone wrote."""
+        """Return the bit mask for the Allow header, reusing the last result if it is the same."""
         cdef Bytes p = message.data
         cdef int index = message._first[ALLOW] - 1
         cdef int start, size
@@ -270,7 +273,7 @@ cdef class UsualRefresh:
         self, Message message, Bytes stored, int *contact, Address source, bytes listener,
         bytes tag
     ) except -1:
-        """Whether the stored binding has the strings of the request, which is newer."""
+        """Return True if a REGISTER is newer than the stored binding and has the same strings."""
         cdef Bytes p = message.data
         cdef Py_ssize_t at = get_u32(stored, HEAD + AT_STRINGS)
         cdef Py_ssize_t end = at

@@ -1,14 +1,14 @@
-"""In the place of usual_refresh.pyx where nothing is compiled."""
+"""Pure Python stub for the compiled fast path of registration refreshes."""
 
 from __future__ import annotations
 
 
 class UsualRefresh:
-    """Leaves every REGISTER to the general code."""
+    """Stub fast path that leaves every REGISTER to the general code."""
 
     aor = b""
     conflicts = 0
 
     def refreshed(self, *request: object) -> bytes | None:
-        """None: save.py decides."""
+        """Return None, so that the general code handles the REGISTER."""
         return None

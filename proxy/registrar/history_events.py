@@ -1,4 +1,4 @@
-"""Has remembered in the history which phones are new, have moved, or are gone."""
+"""History events for registrations that are added, moved, removed or expired."""
 
 from __future__ import annotations
 
@@ -12,13 +12,13 @@ KINDS = (0, EventKind.REGISTERED, EventKind.MOVED, EventKind.UNREGISTERED)
 
 
 class Witness:
-    """Tells the log of a process, which passes it on."""
+    """Reports registration changes to the process's log, which passes them to the history."""
 
     def __init__(self, log: Any) -> None:
         self.log = log
 
     def tell(self, news: int, wanted: Registration) -> None:
-        """A registrar is about to change a registration."""
+        """Log a history event for a registration change that is about to be committed."""
         if self.log.remembers:
             source, agent = wanted.source.hostport, wanted.user_agent
             event = Event(KINDS[news], wanted.now_ms, wanted.aor, source=source, phrase=agent)
@@ -26,7 +26,7 @@ class Witness:
 
 
 def expired(aor: bytes, binding: Binding) -> Event:
-    """A registration that has run out."""
+    """Return the history event for an expired binding."""
     named = binding.contact.partition(b":")[2].rpartition(b"@")[2].partition(b";")[0]
     source = binding.received or named
     agent = binding.user_agent

@@ -1,23 +1,24 @@
-"""Where things are in the bytes of a location record, version 1.
+"""Binary layout of a location record, format 1.
 
-All numbers are little-endian.
+All integers are little-endian.
 
-    0   u8  format (1)          1   u8  bindings          2   u16 zero          4   u32 total length
+    0   u8  format (1)     1   u8  bindings     2   u16 zero     4   u32 total length
     8   one header of 56 bytes per binding:
-        0   u64 version (HLC)   8   u32 expires (absolute seconds, 0 = permanent)
-        12  u32 CSeq            16  u32 methods           20  u32 modified (seconds)
+        0   u64 version (HLC)   8   u32 expires (Unix time, 0 = permanent)
+        12  u32 CSeq            16  u32 methods     20  u32 modified (Unix time)
         24  u32 reg-id          28  u32 offset of its strings in the record
-        32  u16 q (thousandths, 0xFFFF = none)            34  u16 flags         36  u16 origin node
-        38  u16 lengths of: contact, received, path, socket, Call-ID, instance, user agent, tag
-        54  u16 1 while the phone leaves our pings unanswered
-    …   the strings, in that order, and behind those of each binding its later fields
-        (proxy/shm/named_values.py); 0.1.0 takes them for nothing
+        32  u16 q (thousandths, 0xFFFF = none)      34  u16 flags    36  u16 origin node
+        38  u16 lengths of: contact, received, path, socket, Call-ID, instance,
+            user agent, sharing tag
+        54  u16 1 while the contact does not respond to NAT pings
+    …   each binding's strings in that order, followed by its extension fields
+        (proxy/shm/named_values.py), which version 0.1.0 ignores
 """
 
 from typing import Final
 
 FORMAT: Final = 1
-BRIEF: Final = 2  # between nodes: a record without its strings, see replica.py
+BRIEF: Final = 2  # format of a delta record between nodes, without strings (replica.py)
 HEAD: Final = 8
 BINDING: Final = 56
 
@@ -45,19 +46,19 @@ TAG: Final = 7
 STRINGS: Final = 8
 
 NO_Q: Final = 0xFFFF
-NEVER: Final = 0xFFFF_FFFF  # a record without any expiry is due then
+NEVER: Final = 0xFFFF_FFFF  # due time of a record that never expires
 LAST_VERSION: Final = 0xFFFF_FFFF_FFFF_FFFF
 
-BEHIND_NAT = 1  # flag: to be reached where the REGISTER came from
-FLAG_SHIFT: Final = 1  # from here on, and below REMOVED, the bits are the operator's
-REMOVED: Final = 0x8000  # flag, the last bit: the tombstone of a binding, see replica.py
-ALL_CONTACTS: Final = b"*"  # of a tombstone: of every binding with a lower version (`Contact: *`)
-REMOVED_EXPIRES: Final = 1  # of a tombstone: nobody takes it for live
-REMOVED_S: Final = 600  # a tombstone is kept at least this long, then asked about
+BEHIND_NAT = 1  # flag: send requests to the source address of the REGISTER
+FLAG_SHIFT: Final = 1  # the bits from here up to `REMOVED` are for the operator's flags
+REMOVED: Final = 0x8000  # flag: the binding is a tombstone (replica.py)
+ALL_CONTACTS: Final = b"*"  # contact of a tombstone for all older bindings (`Contact: *`)
+REMOVED_EXPIRES: Final = 1  # expiry time of a tombstone, so that it never looks live
+REMOVED_S: Final = 600  # minimum age of a tombstone before it is considered for removal
 
-# Later fields. Each needs a name here, and whoever sets it: all else follows.
-SINCE: Final = b"since"  # the second from which on it has been registered without a gap
-PUSH: Final = b"push"  # what wakes it: provider, param and prid (push.py)
+# Extension fields. A new one needs only a name here and code that sets it.
+SINCE: Final = b"since"  # Unix time since which the contact has been continuously registered
+PUSH: Final = b"push"  # push token: provider, param and prid (push.py)
 REGISTERED_FROM: Final = b"registered_from"  # hosts that the REGISTER passed (provenance.py)
 
 # Values of `Target.provenance`: who supplied a target's URI. 0: the policy or the operator, or it

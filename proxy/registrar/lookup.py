@@ -1,4 +1,4 @@
-"""From an address-of-record to where its phones are."""
+"""Location lookup: from an address of record (AoR) to the targets of its registered contacts."""
 
 from __future__ import annotations
 
@@ -41,21 +41,24 @@ if not cython.compiled:
     from proxy.shm.named_values import pairs_in
     from proxy.shm.words import get_u16, get_u32, get_u64
 
-DEFAULT_Q = 1000  # RFC 3261 §20.10 leaves it open; §16.6 wants a place in the order
+DEFAULT_Q = 1000  # RFC 3261 §20.10 gives no default, but §16.6 needs an order
 SHORTEST_REGISTERED_FROM = len(REGISTERED_FROM) + 4  # as a later field, with its lengths
-SILENT_Q = -1  # behind a NAT, and gone as it seems: when nobody else has answered
+SILENT_Q = -1  # a contact that fails its NAT pings is tried last
 
 
 @cython.freelist(64)
 @cython.cclass
 class Target:
-    """Where one live contact can be reached, by what way, and how much it is wanted.
+    """A destination for a request: a registered contact or a plain URI, with its routing.
 
-    `other_flow` is another way to the same phone (RFC 5626), for when this one leads nowhere.
-    `next_hop` is a SIP URI to send to instead, `socket` the listener to send from, as `host:port`;
-    b"": what leads there. `headers` are lines for this target alone. `origin` is the node at which
-    it registered. After `silence` seconds without a sign of life it counts as gone; 0: after the
-    usual time. `sleeper` says how the phone is woken, if it can be.
+    Attributes:
+        other_flow: Another flow to the same phone (RFC 5626), tried if this one fails.
+        next_hop: A SIP URI to send to instead of `uri`, or b"".
+        socket: The listener to send from, as `host:port`; b"" selects one automatically.
+        headers: Extra header lines for this target only.
+        origin: The node on which the contact registered.
+        silence: Response timeout in seconds; 0 uses the default.
+        sleeper: The phone's push notification data, or None.
     """
 
     uri: bytes
@@ -64,10 +67,10 @@ class Target:
     next_hop: bytes
     socket: bytes
     q: int
-    our_name: bytes  # by which it knows us, if not by our address
+    our_name: bytes  # the name that we advertise to it, if not our address
     methods: int
     flags: int
-    phone: bytes  # its +sip.instance, if this is a flow of it
+    phone: bytes  # the phone's +sip.instance, if this is an outbound flow
     version: int
     origin: int
     silence: float
@@ -85,7 +88,10 @@ class Target:
 def lookup(
     table: Table, aor_key: bytes, method: str, now: int, faults: Faults | None = None
 ) -> list[Target]:
-    """The live contacts of an AoR that take `method` ("" = any), the most wanted first."""
+    """Return targets for an AoR's live contacts that allow `method`, highest q first.
+
+    An empty `method` matches every contact.
+    """
     payload = table.read(aor_key)
     targets: list[Target] = []
     if payload is None:
@@ -95,7 +101,7 @@ def lookup(
         if faults is not None:
             faults.corrupt += 1
         return targets
-    # Many phones take a NOTIFY about new messages and do not say so in Allow.
+    # Many phones accept an MWI NOTIFY without listing NOTIFY in Allow.
     wanted = METHOD_BITS.get(method, OTHER_METHOD) if method and method != "NOTIFY" else 0
     flows = 0
     at = HEAD
@@ -111,7 +117,7 @@ def lookup(
                     flows += 1
                 if target.uri.endswith(MARK):
                     target.sleeper = sleeper_at(payload, at, aor_key)
-                    if target.q == SILENT_Q:  # it sleeps, and is wanted as much as before
+                    if target.q == SILENT_Q:  # a push client may ignore pings, so it keeps its q
                         q = get_u16(payload, at + AT_Q)
                         target.q = DEFAULT_Q if q == NO_Q else q
                 targets.append(target)
@@ -124,7 +130,7 @@ def lookup(
 
 
 def _one_for_each_phone(targets: list[Target]) -> list[Target]:
-    """Of the flows of one phone the newest, which knows the next (RFC 5626 §7)."""
+    """Keep each phone's newest flow and chain the others as fallbacks (RFC 5626 §7)."""
     last: dict[bytes, Target] = {}
     others: list[Target] = []
     for target in sorted(targets, key=_newness, reverse=True):
@@ -138,12 +144,12 @@ def _one_for_each_phone(targets: list[Target]) -> list[Target]:
 
 
 def target_at(payload: bytes, at: int, methods: int) -> Target:
-    """The target whose binding header starts at `at` of a sound record."""
+    """Return the target for the binding at offset `at` of a valid location record."""
     target = Target.__new__(Target)
     target.uri = string(payload, at, CONTACT)
     target.received = string(payload, at, RECEIVED)
     if is_sips(target.uri) and b";flow=" not in target.received:
-        target.received = b""  # by TLS, unless it has opened a connection itself
+        target.received = b""  # use TLS to the contact, unless the phone has opened a connection
     target.path = string(payload, at, PATH)
     target.socket = string(payload, at, SOCKET)
     q = get_u16(payload, at + AT_Q)
@@ -173,13 +179,13 @@ def registered_from(payload: bytes, at: int) -> bytes:
 
 
 def is_sips(uri: bytes) -> bool:
-    """Whether a URI wants TLS (RFC 3261 §26.2.2)."""
+    """Return True if `uri` has the sips: scheme, which requires TLS (RFC 3261 §26.2.2)."""
     p = uri
     return len(uri) > 5 and p[4] == ord(":") and (p[3] == ord("s") or p[3] == ord("S"))
 
 
 def is_tls(reach: bytes) -> bool:
-    """Whether a place that names its transport is reached by TLS."""
+    """Return True if an address has the transport parameter tls or wss."""
     return b";transport=tls" in reach or b";transport=wss" in reach
 
 
@@ -192,15 +198,15 @@ def _newness(target: Target) -> tuple[bool, int]:
 
 
 def registered(table: Table, aor_key: bytes, now: int) -> bool:
-    """Whether the AoR has any live contact."""
+    """Return True if the AoR has at least one live contact."""
     return len(lookup(table, aor_key, "", now)) > 0
 
 
 def target_for(uri: bytes, next_hop: bytes = b"", socket: bytes = b"") -> Target:
-    """A target that no registration stands behind: just a URI.
+    """Return a target for a URI that does not come from a registration.
 
-    It is sent to `next_hop`, a SIP URI, if that is not where the URI leads, and by the listener
-    `socket`, as `host:port`, if not by the one that leads there.
+    `next_hop` is a SIP URI to send the request to instead of `uri`. `socket` is the listener to
+    send from, as `host:port`; by default it is selected automatically.
     """
     if next_hop and not next_hop.startswith((b"sip:", b"sips:")):
         raise ValueError(f"a next hop is a SIP URI, not {next_hop!r}")

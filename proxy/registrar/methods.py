@@ -1,4 +1,4 @@
-"""Request methods as bits: what a phone's Allow header says it takes, in OpenSIPS' numbers."""
+"""Bit masks of the SIP methods in an Allow header, with OpenSIPS' values."""
 
 from typing import Final
 
@@ -19,13 +19,16 @@ METHOD_BITS: Final = {
     "PUBLISH": 8192,
 }
 OTHER_METHOD: Final = 16384  # any method not in the table
-ALL_METHODS: Final = 0xFFFF_FFFF  # nothing was said: everything goes
+ALL_METHODS: Final = 0xFFFF_FFFF  # no Allow header: all methods are allowed
 
 _BY_NAME: Final = {name.encode(): bit for name, bit in METHOD_BITS.items()}
 
 
 def methods_mask(allow: bytes) -> int:
-    """The bits of an Allow value (methods are case-sensitive, RFC 3261 §7.1); empty: all."""
+    """Return the bit mask for an Allow value, or `ALL_METHODS` if it is empty.
+
+    Method names are case-sensitive (RFC 3261 §7.1).
+    """
     mask = 0
     for name in allow.split(b","):
         method = name.strip()

@@ -1,9 +1,9 @@
-"""OPTIONS to registered phones behind a NAT: the way to them stays open, and it shows who is gone.
+"""NAT keepalive: OPTIONS pings that keep NAT bindings open and detect dead contacts.
 
-Each phone has its moment in the interval, by the clock and its place in the table. So they are
-spread evenly, whoever pings them, and a node that takes over goes on where the other one was.
-A worker pings its share of the table. Others tell it of answers that reach them.
-Only who does not answer is remembered: a phone that does costs no write.
+Each contact's ping time within the interval follows from the clock and its bucket in the location
+table. Pings are thus spread evenly, and a node that takes over continues the same schedule. Each
+worker pings its share of the table; other workers pass on the responses that reach them. Only
+unresponsive contacts are marked in the table, so a contact that responds costs no write.
 """
 
 from __future__ import annotations
@@ -42,21 +42,20 @@ if not cython.compiled:
 
 COOKIE = b"z9hG4bKnat"
 MARK = b";branch=" + COOKIE
-LEAST = 80  # bytes of an answer, and of its first line or the beginning of its Via
+LEAST = 80  # minimum response size, and search limit for the status line and the Via
 BRANCH_BYTES = len(COOKIE) + 8
-MISSED = 3  # pings in a row, and a phone is called last
-OVERDUE = 0.99  # of the time that was granted: some phones come back half a minute before its end
-PAUSE_MS = 1_000  # after more than this nothing is made up for: there is the next round
+MISSED = 3  # consecutive missed pings after which a contact is tried last
+OVERDUE = 0.99  # fraction of the granted expiry; some phones refresh only 30 s before it ends
+PAUSE_MS = 1_000  # after a longer pause, skipped pings wait for the next round
 _draft = Draft()
 
-Ping = tuple[bytes, Address, int]  # datagram, where to, the listener to send by
+Ping = tuple[bytes, Address, int]  # datagram, destination, listener index
 
 
 def pong_of(data: bytes) -> int:
-    """The number of the ping that a response is to, its status above 32 bits; -1: of none.
+    """Return `status << 32 | ping ID` for a response to a NAT ping, or -1 for anything else.
 
-    Phones repeat our Via as they got it. Whoever writes it in another way is understood by
-    `NatPings.answered`.
+    This fast path expects our Via to be echoed unchanged. `NatPings.answered` handles other forms.
     """
     if len(data) < LEAST or not same_text(data, 0, 8, b"SIP/2.0 "):
         return -1
@@ -86,7 +85,7 @@ def pong_of(data: bytes) -> int:
 
 
 class NatPings:
-    """The pings of one worker; `listeners` are the numbers of ours by host and port."""
+    """One worker's NAT keepalive pings; `listeners` maps our host:port to a listener index."""
 
     def __init__(
         self,
@@ -99,21 +98,23 @@ class NatPings:
         self.editor = editor
         self.listeners = listeners
         self.cluster = cluster
-        self.node = b""  # `;node=` and our number, where others have our addresses
-        self.bucket = 0  # the next one whose phones are due
+        self.node = b""  # `;node=` and this node's ID, if other nodes share our addresses
+        self.bucket = 0  # the next table bucket to ping
         self.turned_ms = 0
         self.round = 0
-        # By number: how many pings in a row have had no answer, in this round and in the last one.
+        # Consecutive unanswered pings by ping ID, for this round and the previous one.
         self.open: dict[int, int] = {}
         self.open_before: dict[int, int] = {}
-        # Whom to let ring with the others again when an answer comes after all.
+        # Unresponsive contacts by ping ID, to be restored if a response arrives.
         self.silent: dict[int, tuple[bytes, bytes, bytes]] = {}
         self.silent_before: dict[int, tuple[bytes, bytes, bytes]] = {}
 
     def due(
         self, wall_ms: int, interval: int, share: int, shares: int, call_id: bytes
     ) -> list[Ping]:
-        """What is to be sent by now for one of so many equal shares of the table."""
+        """Return the pings that are now due in part `share` of `shares` equal parts of the
+        table.
+        """
         buckets = self.table.bucket_mask + 1
         first = buckets * share // shares
         last = buckets * (share + 1) // shares
@@ -149,7 +150,7 @@ class NatPings:
             self.bucket += 1
 
     def _wants_ping(self, payload: bytes, at: int, now: int, interval: int) -> bool:
-        """Whether a binding is one of a phone behind a NAT that has not just spoken, and ours."""
+        """Return True for a live NAT binding of this node that was not refreshed recently."""
         return (
             get_u16(payload, at + AT_FLAGS) & BEHIND_NAT != 0
             and is_live(payload, at, now)
@@ -163,16 +164,16 @@ class NatPings:
     def _ping(
         self, aor: bytes, payload: bytes, at: int, now: int, call_id: bytes, pings: list[Ping]
     ) -> None:
-        """One phone: from the socket that it registered at, for its NAT lets nobody else in."""
+        """Queue a ping from the socket that the contact registered on, as its NAT requires."""
         socket = string(payload, at, SOCKET)
         listener = self.listeners.get(socket, -1)
         contact, received = string(payload, at, CONTACT), string(payload, at, RECEIVED)
         host, _, port = received.rpartition(b":")
-        if listener < 0 or not port.isdigit():  # a connection keeps its NAT open by itself
+        if listener < 0 or not port.isdigit():  # connections have their own keepalive
             return
         try:
             address = address_of(host, int(port))
-        except (ValueError, OverflowError):  # a row of the database may say anything
+        except (ValueError, OverflowError):  # a database row may hold an invalid address
             return
         number = hash_call_id(aor + received + contact)
         missed = self.open_before.pop(number, 0)
@@ -186,12 +187,16 @@ class NatPings:
     def _look_after(
         self, aor: bytes, contact: bytes, payload: bytes, at: int, missed: int, now: int
     ) -> bool:
-        """Let a phone that is silent be called last, and go when it should have come back."""
+        """Mark a contact as unresponsive, or remove it if its re-registration is overdue too.
+
+        Return True if it was removed.
+        """
         modified, expires = get_u32(payload, at + AT_MODIFIED), get_u32(payload, at + AT_EXPIRES)
         received = string(payload, at, RECEIVED)
         is_overdue = expires != 0 and now > modified + (expires - modified) * OVERDUE
-        with suppress(ShmError):  # somebody holds its lock: the next ping comes by here again
-            if missed >= MISSED and is_overdue and not contact.endswith(WAKES):  # an app sleeps
+        with suppress(ShmError):  # the record is locked; the next ping retries
+            # a push client may be asleep
+            if missed >= MISSED and is_overdue and not contact.endswith(WAKES):
                 self.editor.remove_contact(aor, contact, now, now * 1_000, received)
                 return True
             if not get_u16(payload, at + AT_SILENT):
@@ -199,7 +204,7 @@ class NatPings:
         return False
 
     def options(self, contact: bytes, socket: bytes, number: int, call_id: bytes) -> bytes:
-        """The datagram; its branch says whose answer comes back."""
+        """Build an OPTIONS ping whose branch carries the ping ID `number`."""
         name = b"%08x" % number
         draft = _draft
         draft.begin()
@@ -224,7 +229,10 @@ class NatPings:
         return draft.take()
 
     def answered(self, branch: bytes, wall_ms: int) -> bool:
-        """Whether a response was to one of our pings: any status is a sign of life."""
+        """Handle a response by its Via branch; return True if it is for a NAT ping.
+
+        Any status code shows that the contact is alive.
+        """
         if len(branch) != BRANCH_BYTES or not branch.startswith(COOKIE):
             return False
         try:
@@ -235,9 +243,9 @@ class NatPings:
         return True
 
     def hear(self, numbers: list[int], wall_ms: int) -> list[int]:
-        """Note answers by the numbers of their pings; those that another worker has sent.
+        """Record responses by ping ID and return the IDs of pings that this worker did not send.
 
-        What is above a number's 32 bits says something else.
+        Bits above the low 32 of each number are ignored.
         """
         others: list[int] = []
         for one in numbers:
@@ -248,6 +256,6 @@ class NatPings:
             found = self.silent.pop(number, None) or self.silent_before.pop(number, None)
             if found is not None:
                 aor, contact, received = found
-                with suppress(ShmError):  # its next answer says so again
+                with suppress(ShmError):  # retried on the next response
                     self.editor.mark_silent(aor, contact, False, wall_ms, received)
         return others

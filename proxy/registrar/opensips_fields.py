@@ -1,4 +1,4 @@
-"""What a row of `location` says to OpenSIPS alone: kept, so that it finds it as it left it."""
+"""Preservation of the data in a `location` row that only OpenSIPS uses."""
 
 from __future__ import annotations
 
@@ -12,12 +12,12 @@ Row = dict[str, Any]
 
 NAT: Final = "NAT"
 OWN_FLAGS: Final = "_fl"
-# What rows.py has in kv_store, beside texts that are too much for their columns.
+# The kv_store keys that rows.py writes, apart from those for text too long for its column.
 OURS: Final = frozenset({"_v", "_rc", "_q", "_ri", "_on", "_st", "_la", OWN_FLAGS})
 
 
 class Kept(NamedTuple):
-    """What means nothing here: attributes, names of branch flags, flags, other people's keys."""
+    """OpenSIPS-only data of a contact: attr, branch flag names, flags and foreign kv_store keys."""
 
     attr: str | None
     names: tuple[str, ...]
@@ -29,7 +29,7 @@ NOTHING: Final = Kept(None, (), 0, {})
 
 
 def kept_of(row: Mapping[str, Any]) -> Kept:
-    """What has to be kept of a row."""
+    """Extract the OpenSIPS-only data from a `location` row."""
     texts = _parsed(row["kv_store"]) if row["kv_store"] else {}
     keys = {
         name: value
@@ -39,12 +39,12 @@ def kept_of(row: Mapping[str, Any]) -> Kept:
     names = tuple(name for name in str(row["cflags"] or "").split() if name != NAT)
     flags = row["flags"] if isinstance(row["flags"], int) else 0
     if "_v" in texts and OWN_FLAGS not in texts:
-        flags = 0  # 0.1.0 had our own there
+        flags = 0  # version 0.1.0 stored its own flags in this column
     return Kept(row["attr"] or None, names, flags, keys)
 
 
 def put_back(row: Row, kept: Kept) -> None:
-    """Put it into a row of ours."""
+    """Write preserved OpenSIPS-only data back into a row that sipherd has built."""
     row["attr"] = kept.attr
     if kept.names:
         row["cflags"] = " ".join(filter(None, (row["cflags"], *kept.names)))
@@ -54,33 +54,34 @@ def put_back(row: Row, kept: Kept) -> None:
         if f'"{OWN_FLAGS}"' not in row["kv_store"]:
             keys[OWN_FLAGS] = "0"
     if keys:
-        more = json.dumps(keys, separators=(",", ":"))  # a column may have no other letters
+        # escapes non-ASCII characters, which the column may reject
+        more = json.dumps(keys, separators=(",", ":"))
         row["kv_store"] = f"{row['kv_store'][:-1]},{more[1:]}"
 
 
 class KeptParts:
-    """What is kept for the contacts of each user, by the text of the column `contact`."""
+    """Preserved OpenSIPS-only data, by AoR and the text of the `contact` column."""
 
     def __init__(self) -> None:
         self._parts: dict[bytes, dict[str, Kept]] = {}
 
     def note(self, aor: bytes, row: Mapping[str, Any]) -> None:
-        """Remember what a row says."""
+        """Store the OpenSIPS-only data of a row."""
         kept = kept_of(row)
         if kept != NOTHING:
             self._parts.setdefault(aor, {})[str(row["contact"])] = kept
-        elif aor in self._parts:  # nor what it said before
+        elif aor in self._parts:  # drop what was stored earlier
             self._parts[aor].pop(str(row["contact"]), None)
 
     def restore(self, aor: bytes, rows: list[Row]) -> None:
-        """Put it into the rows of a user that are about to be written."""
+        """Add the preserved data to an AoR's rows before they are written."""
         parts = self._parts.get(aor, {})
         for row in rows:
             if row["contact"] in parts:
                 put_back(row, parts[row["contact"]])
 
     def forget(self, aor: bytes) -> None:
-        """The user has no contact any more."""
+        """Discard the preserved data of an AoR that has no contacts left."""
         self._parts.pop(aor, None)
 
 

@@ -1,8 +1,8 @@
-"""Phones that a push wakes (RFC 8599): what their contacts say of it, and how it is kept.
+"""SIP push notifications (RFC 8599): parsing and storing the push parameters of a Contact.
 
-Whoever has the token can wake the phone. So it is taken out of the contact, which everybody reads,
-and lies in a later field of the binding: provider, param and prid with spaces between. The contact
-ends in MARK instead, by which a call knows that there is one.
+The token is enough to wake the phone, so it is removed from the widely visible contact URI and
+stored in an extension field of the binding, as provider, param and prid separated by spaces. The
+URI ends in `MARK` instead, which shows a lookup that there is a token.
 """
 
 from __future__ import annotations
@@ -30,11 +30,11 @@ if TYPE_CHECKING:
     from proxy.registrar.binding import Binding
     from proxy.sip.headers import ContactValue
 
-MARK: Final = b";wakes"  # no phone sends this, so none of its refreshes is a plain one
-REFRESHED_S: Final = 130  # before its end a phone renews its registration; RFC 8599 wants over 120
-LEAST_S: Final = 2 * REFRESHED_S  # that a registration has to last (§5.6.1)
+MARK: Final = b";wakes"  # phones never send this, so their refreshes bypass the fast path
+REFRESHED_S: Final = 130  # how long before expiry a phone refreshes; RFC 8599 requires over 120
+LEAST_S: Final = 2 * REFRESHED_S  # minimum registration expiry (§5.6.1)
 
-# Names of the parameters, and those of Linphone before the RFC, with its names of services.
+# Parameter names from RFC 8599, and the parameter and service names that Linphone used before it.
 NAMES: Final = {
     b"pn-provider": 0,
     b"pn-param": 1,
@@ -51,26 +51,27 @@ OLD_SERVICES: Final = {
     b"google": b"fcm",
 }
 
-# What provider, param and prid consist of once %XX is read: they go into addresses and headers.
+# Characters allowed in provider, param and prid after unescaping, because they go into URLs and
+# headers.
 _FITTING: Final = re.compile(rb"[A-Za-z0-9._~:/?&=+,;@!$*-]*")
-_TEAM: Final = re.compile(r"[A-Z0-9]{10}\.")  # before the name of an app of Apple's
-_KINDS: Final = frozenset({"remote", "voip"})  # of Apple's tokens
+_TEAM: Final = re.compile(r"[A-Z0-9]{10}\.")  # Apple team ID, which precedes the bundle ID
+_KINDS: Final = frozenset({"remote", "voip"})  # types of Apple push tokens
 
 
 class PushRules(NamedTuple):
-    """What an operator decides about phones that are woken."""
+    """The push notification settings that the registrar needs."""
 
     providers: tuple[bytes, ...]
     max_expires: int
-    patience: float = 20.0  # seconds that a call waits for a phone
+    patience: float = 20.0  # seconds that a call waits for the phone to register
 
     def granted(self, seconds: int) -> int:
-        """What a wish for `seconds` > 0 gets."""
+        """Return the expiry granted to a push registration that requests `seconds` > 0."""
         return min(max(seconds, LEAST_S), self.max_expires)
 
 
 class Push(NamedTuple):
-    """What one Contact of a REGISTER says: how it is kept, the token, header lines for the 200."""
+    """Push data of one Contact: the URI to store, the token and Feature-Caps lines for the 200."""
 
     contact: bytes
     token: bytes
@@ -78,20 +79,20 @@ class Push(NamedTuple):
 
 
 class Sleeper(NamedTuple):
-    """A phone that can be woken: whose it is, its token, and which REGISTER was its last."""
+    """A phone that can be woken by push: its AoR, its token and the ID of its last REGISTER."""
 
     aor: bytes
     token: bytes
     last: bytes
-    is_lost: bool = False  # it was not reached where it seemed to be
+    is_lost: bool = False  # it was unreachable at its registered address
 
     @property
     def name(self) -> bytes:
-        """What tells it from others and does not wake it."""
+        """A hash of the token, which identifies the phone but cannot be used to wake it."""
         return blake2b(self.token, digest_size=8).hexdigest().encode()
 
     def destination(self, event: str) -> dict[str, str]:
-        """Where a push goes that says this: provider, param and prid."""
+        """Return the provider, param and prid for a push notification about `event`."""
         parts = (unquote(part.decode("utf-8", "replace")) for part in self.token.split(b" "))
         provider, param, prid = parts
         if provider.startswith("apns"):
@@ -100,11 +101,11 @@ class Sleeper(NamedTuple):
 
 
 def _apple_destination(provider: str, param: str, prid: str, event: str) -> tuple[str, str, str]:
-    """The token that an iPhone has for such a push, or the one that it has.
+    """Return the APNs provider, topic and token for an event, falling back to any token.
 
-    Linphone registers one or two, `AAAA:remote&BBBB:voip`, and their kinds with the name of the
-    app, `TEAM.org.example.remote&voip`. Where a kind is left out, it is the only one. Before the
-    RFC it named no team, and the service last: `org.example.voip.dev`.
+    Linphone registers one or two tokens, `AAAA:remote&BBBB:voip`, and appends their types to the
+    app name, `TEAM.org.example.remote&voip`. A token without a type is the only one. Before RFC
+    8599 it sent no team ID and put the environment last: `org.example.voip.dev`.
     """
     app, _, last = param.rpartition(".")
     if last in ("prod", "dev") and not _TEAM.match(param):
@@ -126,10 +127,10 @@ def _apple_destination(provider: str, param: str, prid: str, event: str) -> tupl
 
 
 def read_push(contact: ContactValue, seconds: int, refuses: bool, rules: PushRules) -> Push:
-    """Take the push parameters out of a contact that is registered for `seconds`.
+    """Extract the push parameters from a contact that requests an expiry of `seconds`.
 
-    555 for a service that we lack, 400 for what is no token, 423 for a time in which nobody could
-    be woken if it `refuses`.
+    Raise 555 for an unsupported provider and 400 for an invalid token. If `refuses` is set, raise
+    423 for an expiry too short for push.
     """
     at = contact.uri.find(b"@") + 1
     head, *params = contact.uri[at:].split(b";")
@@ -151,7 +152,7 @@ def read_push(contact: ContactValue, seconds: int, refuses: bool, rules: PushRul
     features = features_of(
         (named,) if named else rules.providers, contact.param(b"+sip.pnsreg") is not None
     )
-    if not named or not found[2]:  # it only asks
+    if not named or not found[2]:  # only a query for push support
         return Push(plain, b"", features)
     token = b" ".join(found)
     if len(token) > PUSH_BYTES:
@@ -164,13 +165,13 @@ def read_push(contact: ContactValue, seconds: int, refuses: bool, rules: PushRul
 
 
 def features_of(providers: tuple[bytes, ...], renews: bool) -> bytes:
-    """Feature-Caps (RFC 6809) with the services; when to renew, if the phone does so by itself."""
+    """Return Feature-Caps lines (RFC 6809) for the providers, with `sip.pnsreg` if `renews`."""
     when = b';+sip.pnsreg="%d"' % REFRESHED_S if renews else b""
     return b"".join(b'Feature-Caps: *;+sip.pns="%b"%b\r\n' % (each, when) for each in providers)
 
 
 def find_phone(bindings: list[Binding], contact: ContactValue, token: bytes) -> Binding | None:
-    """The binding of the phone with this token, wherever it was; without one, by its instance."""
+    """Return the push binding with this token or, if `token` is empty, the same instance."""
     for binding in bindings:
         known = binding.later.get(PUSH)
         if known and (
@@ -182,7 +183,7 @@ def find_phone(bindings: list[Binding], contact: ContactValue, token: bytes) -> 
 
 
 def sleeper_at(payload: bytes, at: int, aor: bytes) -> Sleeper | None:
-    """How the phone is woken whose binding is at `at` of a record; None when nobody can."""
+    """Return the push data of the binding at offset `at`, or None if it has no token."""
     later = dict(pairs(payload[string_at(payload, at, STRINGS) : end_of_strings(payload, at)]))
     token = later.get(PUSH)
     if token is None:
@@ -193,7 +194,7 @@ def sleeper_at(payload: bytes, at: int, aor: bytes) -> Sleeper | None:
 
 
 def keep_token(binding: Binding, token: bytes) -> None:
-    """Have a binding woken by this token; b"": by none."""
+    """Store a push token in a binding, or remove it if `token` is empty."""
     if token:
         binding.later[PUSH] = token
     else:

@@ -1,4 +1,7 @@
-"""The bytes of one AoR record, read and patched in place (layout.py says where what is)."""
+"""Functions that read and modify an encoded location record without decoding it.
+
+layout.py defines the offsets.
+"""
 
 from __future__ import annotations
 
@@ -40,7 +43,7 @@ _draft = Draft()
 
 
 def binding_count(payload: bytes) -> int:
-    """How many bindings the record holds, or -1 when it is not a sound record."""
+    """Return the number of bindings in a location record, or -1 if it is malformed."""
     p = payload
     size = len(payload)
     if size < HEAD or p[0] != FORMAT or get_u32(p, 4) != size:
@@ -65,14 +68,14 @@ def binding_count(payload: bytes) -> int:
 
 
 def end_of_strings(payload: bytes, at: int) -> int:
-    """Where the strings of the binding at `at` end, with its later fields."""
+    """Return the end offset of the strings and extension fields of the binding at `at`."""
     p = payload
     at += BINDING
     return get_u32(p, at + AT_STRINGS) if at < HEAD + p[1] * BINDING else len(payload)
 
 
 def string_at(p: bytes, at: int, field: int) -> int:
-    """Where string number `field` of the binding at `at` starts."""
+    """Return the start offset of string `field` of the binding at offset `at`."""
     start = get_u32(p, at + AT_STRINGS)
     for before in range(field):
         start += get_u16(p, at + AT_LENGTHS + 2 * before)
@@ -80,21 +83,21 @@ def string_at(p: bytes, at: int, field: int) -> int:
 
 
 def string(payload: bytes, at: int, field: int) -> bytes:
-    """String number `field` of the binding whose header is at `at`, in a sound record."""
+    """Return string `field` of the binding at offset `at` in a valid record."""
     p = payload
     start = string_at(p, at, field)
     return p[start : start + get_u16(p, at + AT_LENGTHS + 2 * field)]
 
 
 def add_string(draft: Draft, payload: bytes, at: int, field: int) -> None:
-    """Write that string."""
+    """Append string `field` of the binding at offset `at` to `draft`."""
     p = payload
     start = string_at(p, at, field)
     draft.add_part(payload, start, start + get_u16(p, at + AT_LENGTHS + 2 * field))
 
 
 def same_string(payload: bytes, at: int, field: int, value: bytes) -> bool:
-    """Whether that string is `value`."""
+    """Return True if string `field` of the binding at offset `at` equals `value`."""
     p = payload
     length = get_u16(p, at + AT_LENGTHS + 2 * field)
     if length != len(value):
@@ -106,13 +109,13 @@ def same_string(payload: bytes, at: int, field: int, value: bytes) -> bool:
 
 
 def is_live(payload: bytes, at: int, now: int) -> bool:
-    """Whether the binding at `at` still holds at `now`; expiry 0 is for ever."""
+    """Return True if the binding at offset `at` is permanent or has not expired at `now`."""
     expires = get_u32(payload, at + AT_EXPIRES)
     return expires == 0 or expires > now
 
 
 def find_contact(payload: bytes, count: int, contact: bytes) -> int:
-    """Where the header of the binding with exactly this contact starts, or -1."""
+    """Return the offset of the binding with exactly this contact, or -1."""
     at = HEAD
     for _ in range(count):
         if same_string(payload, at, CONTACT, contact):
@@ -122,10 +125,7 @@ def find_contact(payload: bytes, count: int, contact: bytes) -> int:
 
 
 def due_at(payload: bytes, count: int) -> int:
-    """When to look at the record again: its first binding runs out, or a tombstone may go.
-
-    NEVER when nothing in it does.
-    """
+    """Return when a record's first binding expires or a tombstone may be dropped, or `NEVER`."""
     p = payload
     earliest = NEVER
     at = HEAD
@@ -141,12 +141,14 @@ def due_at(payload: bytes, count: int) -> int:
 
 
 def is_removed(payload: bytes, at: int) -> bool:
-    """Whether the binding at `at` is a tombstone."""
+    """Return True if the binding at offset `at` is a tombstone."""
     return get_u16(payload, at + AT_FLAGS) & REMOVED != 0
 
 
 def units_of(payload: bytes, count: int) -> int:
-    """What the record counts for in the table: its bindings, or NOBODY if all are tombstones."""
+    """Return a record's weight in the table's gauge: its bindings, or `NOBODY` if all are
+    removed.
+    """
     units = 0
     at = HEAD
     for _ in range(count):
@@ -166,7 +168,7 @@ def patched(
     q: int,
     origin: int,
 ) -> bytes:
-    """The record with the fixed fields of one binding replaced: a plain refresh."""
+    """Return a copy of a record with one binding's fixed-size fields updated for a refresh."""
     draft = _draft
     draft.begin()
     draft.add(payload)
@@ -183,7 +185,7 @@ def patched(
 
 
 def highest_version(payload: bytes, count: int) -> int:
-    """The floor under the version of the next change of this record."""
+    """Return the highest version among a record's bindings."""
     p = payload
     highest = 0
     at = HEAD + AT_VERSION
@@ -196,7 +198,7 @@ def highest_version(payload: bytes, count: int) -> int:
 
 
 def live_count(payload: bytes, count: int, now: int) -> int:
-    """How many bindings still hold."""
+    """Return the number of unexpired bindings in a record."""
     live = 0
     for index in range(count):
         live += is_live(payload, HEAD + index * BINDING, now)
@@ -204,7 +206,7 @@ def live_count(payload: bytes, count: int, now: int) -> int:
 
 
 def contact_lines(payload: bytes, count: int, now: int) -> bytes:
-    """The Contact lines of a 200: every live binding with what is left of its time."""
+    """Return the Contact lines for a 200 to REGISTER: live bindings with remaining expiry."""
     draft = _draft
     draft.begin()
     at = HEAD
@@ -216,7 +218,7 @@ def contact_lines(payload: bytes, count: int, now: int) -> bytes:
 
 
 def add_contact_line(draft: Draft, payload: bytes, at: int, now: int) -> None:
-    """Write one binding's Contact line."""
+    """Append the Contact header line of the binding at offset `at` to `draft`."""
     p = payload
     expires = get_u32(p, at + AT_EXPIRES)
     draft.add(b"Contact: <")
@@ -228,7 +230,7 @@ def add_contact_line(draft: Draft, payload: bytes, at: int, now: int) -> None:
         draft.add(b">;q=")
         draft.add(q_text(q))
         draft.add(b";expires=")
-    # A permanent binding has no time left to tell; RFC 3261 §10.3-8 wants a number all the same.
+    # A permanent binding has no expiry, but RFC 3261 §10.3, step 8, requires one.
     left = 3600 if expires == 0 else expires - now
     draft.add_number(left)
     if get_u16(p, at + AT_LENGTHS + 2 * INSTANCE):
@@ -243,7 +245,7 @@ def add_contact_line(draft: Draft, payload: bytes, at: int, now: int) -> None:
 
 
 def q_text(q: int) -> bytes:
-    """A q of thousandths as RFC 3261 writes it: 0, 0.5, 0.125, 1."""
+    """Format a q value given in thousandths, such as 0, 0.5, 0.125 or 1."""
     if q >= 1000:
         return b"1"
     if q <= 0:

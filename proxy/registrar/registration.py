@@ -1,4 +1,4 @@
-"""What one REGISTER asks for, read and judged before any table is looked at (RFC 3261 §10.3)."""
+"""Parsing and validation of a REGISTER, before any table access (RFC 3261 §10.3)."""
 
 from __future__ import annotations
 
@@ -28,36 +28,36 @@ from proxy.sip.uri import Uri, aor_key, former_aor_key, names_host, parse_uri
 if not cython.compiled:
     from proxy.sip.grammar import cut, holds
 
-LAST_SECOND = 0xFFFF_FFFF  # as far as a record's expiry reaches
+LAST_SECOND = 0xFFFF_FFFF  # the latest expiry time that a record can store
 NO_PUSHES: dict[bytes, bytes] = {}
 
-TO_URI = 2  # the slot of Message.to_at, as proxy/sip/values.py numbers them
+TO_URI = 2  # index into `Message.to_at`, as defined in proxy/sip/values.py
 
 
 @cython.freelist(16)
 @cython.cclass
 class Registration:
-    """One REGISTER's wishes; nothing in it depends on what the table holds."""
+    """The parsed content of one REGISTER request, independent of the stored bindings."""
 
     now: int
     now_ms: int
     rules: RegistrarRules
     source: Address
-    received: bytes  # the source as hostport, of a phone behind NAT; else empty
+    received: bytes  # source host:port if the phone is behind a NAT, otherwise empty
     socket: bytes
     call_id: bytes
     cseq: int
     aor: bytes
-    former: bytes  # what the phones of version 0.1.0 are found by, where that was something else
+    former: bytes  # the AoR key used by version 0.1.0, if it differs
     contacts: list[ContactValue]
     star: bool
-    seconds: int  # for a contact that says nothing itself
+    seconds: int  # expiry for contacts without an expires parameter
     path: bytes
     supports_path: bool
     methods: int
     user_agent: bytes
-    pushes: dict[bytes, bytes]  # by the contacts that speak of it: what wakes the phone, or b""
-    features: bytes  # header lines about that
+    pushes: dict[bytes, bytes]  # push token (or b"") for each contact with push parameters
+    features: bytes  # Feature-Caps lines for the response
     request: Message
 
     def registered_from(self, contact: ContactValue) -> bytes:
@@ -67,11 +67,11 @@ class Registration:
         return hosts_passed(self.request, self.source)
 
     def wish(self, contact: ContactValue) -> int:
-        """How many seconds are asked for `contact` (§10.2.1.1)."""
+        """Return the expiry in seconds requested for `contact` (RFC 3261 §10.2.1.1)."""
         return self.seconds if contact.expires < 0 else contact.expires
 
     def until(self, contact: ContactValue) -> int:
-        """When the binding of `contact` will run out."""
+        """Return the Unix time at which the binding of `contact` will expire."""
         push = self.rules.push
         if push is not None and self.pushes.get(contact.uri):
             return self.now + push.granted(self.wish(contact))
@@ -90,8 +90,8 @@ def read_registration(
     now_ms: int,
     rules: RegistrarRules,
 ) -> Registration:
-    """The registration a REGISTER asks for; BadMessage (or Refused) when it may not have it."""
-    # No constructor: this is made for every REGISTER, and a call with six arguments shows.
+    """Parse and validate a REGISTER; raise `BadMessage` or `Refused` to reject it."""
+    # Bypass the constructor: a call with six arguments has a measurable cost per REGISTER.
     wanted = Registration.__new__(Registration)
     wanted.now = now
     wanted.now_ms = now_ms
@@ -129,7 +129,7 @@ def read_registration(
 
 
 def _read_user(wanted: Registration, to: Uri) -> None:
-    """Who is to be registered; 404 when it is none of our users (§10.3-5)."""
+    """Set the AoR from the To URI; raise 404 if it is not local (RFC 3261 §10.3, step 5)."""
     if not to.is_sip or not to.user:
         raise BadMessage("Not Found", 404)
     home = wanted.rules.domains.home_of(to.host)
@@ -142,9 +142,9 @@ def _read_user(wanted: Registration, to: Uri) -> None:
 
 
 def _check_registrar(asked: Uri, domain: bytes, rules: RegistrarRules) -> None:
-    """§10.3-1: a REGISTER is for the domain in its Request-URI, which has to be one of ours.
+    """Check that a REGISTER's Request-URI names a local domain (RFC 3261 §10.3, step 1).
 
-    Many phones name the machine, and some in capitals.
+    Many phones use the server's host name instead, some in upper case.
     """
     if not asked.is_sip:
         raise BadMessage("Unsupported URI Scheme", 416)
@@ -153,11 +153,11 @@ def _check_registrar(asked: Uri, domain: bytes, rules: RegistrarRules) -> None:
 
 
 def is_behind_nat(request: Message, source: Address, contacts: list[ContactValue]) -> bool:
-    """Whether the phone believes itself elsewhere than its datagrams come from.
+    """Return True if a REGISTER's Via or Contact address differs from its source address.
 
-    Then its contacts are reached at the source of the REGISTER and not at what they say. A port
-    alone tells only of one that asked for symmetric responses (RFC 3581 §3). Behind another
-    proxy the source is that proxy's, and nothing follows.
+    Requests for its contacts must then go to the source address. A different port alone counts only
+    if the phone asked for rport (RFC 3581 §3). Contacts are not compared if the REGISTER came
+    through another proxy, because the source is then that proxy.
     """
     if not is_sent_by(request, source):
         return True
@@ -175,7 +175,7 @@ def is_behind_nat(request: Message, source: Address, contacts: list[ContactValue
             if is_address(uri.host):
                 return True
         elif uri.port == 0 and holds(contact.uri, b"]:0" if source.is_v6 else b":0"):
-            return True  # it does not know its own
+            return True  # the phone does not know its own port
     return False
 
 
@@ -187,7 +187,10 @@ def _check_required(options: list[bytes], rules: RegistrarRules) -> None:
 
 
 def _read_path(wanted: Registration, request: Message) -> None:
-    """RFC 3327 §5.3; `strict` is what it recommends, `lazy` what most phones need."""
+    """Read the Path headers (RFC 3327 §5.3).
+
+    The RFC recommends the `strict` mode, but most phones need `lazy`.
+    """
     values = request.values(PATH)
     wanted.path = b", ".join(values)
     supported = [option.lower() for option in request.values(SUPPORTED)]
@@ -210,7 +213,8 @@ def _read_contacts(wanted: Registration, request: Message) -> None:
         if rules.push is not None and holds(contact.uri, b";pn-"):
             _read_push(wanted, contact)
         if contact.star:
-            # §10.3-6: only to remove everything. It stands alone, or it would not have been read.
+            # `*` may only remove all bindings (§10.3, step 6). The parser has checked that it is
+            # alone.
             if expires is None or wanted.seconds != 0:
                 raise BadMessage("Contact * needs Expires 0 and no other Contact", 400)
             wanted.star = True
@@ -228,7 +232,7 @@ def _read_contacts(wanted: Registration, request: Message) -> None:
 
 
 def _read_push(wanted: Registration, contact: ContactValue) -> None:
-    """RFC 8599: keep what wakes the phone apart from where it is."""
+    """Separate the push parameters (RFC 8599) from a contact's URI."""
     rules = wanted.rules
     assert rules.push is not None
     push = read_push(contact, wanted.wish(contact), rules.refuse_brief, rules.push)
@@ -240,7 +244,7 @@ def _read_push(wanted: Registration, contact: ContactValue) -> None:
 
 
 def check_contact(contact: ContactValue) -> Uri:
-    """The URI of a contact that may be stored; BadMessage for one that may not."""
+    """Return a contact's parsed URI; raise `BadMessage` if the contact cannot be stored."""
     if len(contact.uri) > CONTACT_BYTES:
         raise BadMessage("Contact too long", 400)
     instance = contact.instance
@@ -253,5 +257,5 @@ def check_contact(contact: ContactValue) -> Uri:
 
 
 def reg_id_of(contact: ContactValue) -> int:
-    """The reg-id that, with an instance, names a flow (RFC 5626 §4.2); 0 when there is none."""
+    """Return a contact's reg-id if it also has an instance (RFC 5626 §4.2), otherwise 0."""
     return contact.reg_id if contact.instance and 0 < contact.reg_id <= CSEQ else 0

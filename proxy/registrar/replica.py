@@ -1,31 +1,26 @@
-"""What two nodes make of one AoR: all bindings of both, and of each binding the newer state (R11).
+"""Merging of an AoR's bindings between nodes: the union, with each binding's newer state (R11).
 
-The record travels as it is stored (layout.py). A binding that was removed stays as its tombstone:
-flag REMOVED, expires 1 so that nobody takes it for live, the strings that name it and no others,
-and the version of its removal. One whose contact is `*` stands for all bindings there were, also
-for those that its node has never heard of: whatever has a lower version goes.
+A location record (table 1) is replicated as it is stored (`proxy/registrar/layout.py`). Two
+bindings are the same if they have the same nonzero reg-id and the same instance, ignoring case;
+otherwise if their contacts are byte for byte equal.
 
-*Location* (table 1): the record as the table stores it (`proxy/registrar/layout.py`). Two
-bindings are the same part when they have the same reg-id, not 0, and the same instance in lower
-case; else when their contacts are the same bytes. A tombstone is a binding with flag 0x8000,
-expires 1, the strings that name it and no others. Each removed contact leaves one, also a contact
-that is to be removed where nobody has heard of it; of one phone the newest 64 are kept. `Contact:
-*` (and `ul_rm`) leaves one whose contact is `*`: it stands for every binding there was, also for
-those that only other nodes know.
+A removed binding stays as a tombstone. It has the flag `REMOVED` (0x8000), expiry 1 so that it
+never looks live, only the strings that identify it, and the version of the removal. A tombstone is
+also created for a contact that the node does not know. The newest 64 per AoR are kept. `Contact: *`
+and `ul_rm` create a tombstone with the contact `*`, which removes all bindings with a lower
+version, including those known only to other nodes.
 
-A location record in DATA may be *brief*, which most are, for most REGISTERs are refreshes: format
-2, as many bytes as it has then, the headers of its bindings as they are in the record, and in
-place of the strings `u64` their hash. The receiver puts the strings of its own record there when
-that one has as many bindings and strings with this hash; else the frame is not taken, and the ACK
-asks to go back, for what is sent again is whole. A node may make brief what it tells for the
-first time to a peer that has said `whole`, of a record whose strings it was itself the last to
-tell, with the same hash.
+Most REGISTERs are refreshes, so most location records in DATA frames are *delta records*: format 2,
+their own total length, the binding headers, and a `u64` hash in place of the strings. The receiver
+fills in the strings of its own record if that has the same number of bindings and the same hash.
+Otherwise it rejects the frame and requests a retransmission, which uses full records. A node may
+send a delta record only on first transmission, to a synced peer, and if it was the last node to
+send the record's strings with that hash.
 
-Of two states of a part the one with the higher version wins; then the one of the higher origin;
-then the tombstone; then the higher bytes. A location record becomes the union of both sides'
-parts; from it goes whatever has a lower version (then origin) than a tombstone `*` in it. This is
-commutative, associative and idempotent: `tests/unit/registrar/test_replica.py`,
-`tests/unit/cluster/test_merge.py`.
+Of two states of a binding the higher version wins, then the higher origin, then the tombstone, then
+the higher bytes. The merged record is the union of both, minus whatever has a lower version (then
+origin) than a `*` tombstone. Merging is commutative, associative and idempotent: see
+`tests/unit/registrar/test_replica.py` and `tests/unit/cluster/test_merge.py`.
 """
 
 from __future__ import annotations
@@ -59,17 +54,17 @@ if not cython.compiled:
     from proxy.shm.named_values import pairs_in
     from proxy.shm.words import get_u16, get_u32, get_u64, put_u32, put_u64
 
-# A brief record is its head, its bindings and the hash of its strings. Most changes are refreshes,
-# and a refresh leaves the strings as they are.
+# A delta record has the header, the binding headers and a hash of the strings. Most changes are
+# refreshes, which leave the strings unchanged.
 HASH = 8
 MOST_BINDINGS = 255
-MOST_BYTES = 60_000  # a table's slot holds little more
+MOST_BYTES = 60_000  # slightly less than a table slot can hold
 _draft = Draft()
-ALL = 0xFFFF_FFFF_FFFF_FFFF  # a literal as large would be a Python number when compiled
+ALL = 0xFFFF_FFFF_FFFF_FFFF  # a literal this large would be compiled to a Python int
 
 
 def identity(payload: bytes, at: int) -> bytes:
-    """What makes two bindings one: the flow (RFC 5626 §6), else the contact (RFC 3261 §10.3-7)."""
+    """Return the identity of a binding: its flow (RFC 5626 §6), else its contact URI."""
     reg_id = get_u32(payload, at + AT_REG_ID)
     if reg_id == 0:
         return string(payload, at, CONTACT)
@@ -77,10 +72,10 @@ def identity(payload: bytes, at: int) -> bytes:
 
 
 def binding_stamp(payload: bytes, at: int) -> int:
-    """The stamp of one binding: changes whenever its version does, the same on every node.
+    """Return a binding's fingerprint, which changes with its version and is equal on all nodes.
 
-    A node that lost its tables and whose clock went back may give a version twice, so the numbers
-    that differ between two REGISTERs are in it as well.
+    It also covers the expiry and CSeq, because a node that lost its tables and whose clock went
+    back may reuse a version.
     """
     if get_u32(payload, at + AT_REG_ID):
         value = fnv1a(identity(payload, at), 0)
@@ -94,7 +89,7 @@ def binding_stamp(payload: bytes, at: int) -> int:
 
 
 def is_newer(theirs: bytes, at: int, ours: bytes, our_at: int) -> bool:
-    """Whether their state of a binding wins over ours."""
+    """Return True if the peer's state of a binding wins over the local one."""
     left = get_u64(theirs, at)
     right = get_u64(ours, our_at)
     if left != right:
@@ -107,7 +102,7 @@ def is_newer(theirs: bytes, at: int, ours: bytes, our_at: int) -> bool:
 
 
 def _rest(payload: bytes, at: int) -> tuple[bool, bytes, bytes]:
-    """What decides between two states of one version, which only a fault can have made."""
+    """Return the tie-breaker for two states with the same version, which only an error causes."""
     removed = get_u16(payload, at + AT_FLAGS) & REMOVED != 0
     head = payload[at : at + AT_STRINGS] + payload[at + AT_STRINGS + 4 : at + BINDING]
     return removed, head, _strings(payload, at)
@@ -118,7 +113,7 @@ def _strings(payload: bytes, at: int) -> bytes:
 
 
 def merge(ours: bytes, theirs: bytes) -> bytes:
-    """Every binding of both records in its newer state; `ours` itself when none of theirs is."""
+    """Merge two location records; return `ours` itself if `theirs` has nothing newer."""
     if binding_count(ours) < 0:
         return theirs
     count = binding_count(theirs)
@@ -140,7 +135,7 @@ def merge(ours: bytes, theirs: bytes) -> bytes:
 
 
 def _without_removed(chosen: dict[bytes, tuple[bytes, int]], ours: bytes, theirs: bytes) -> bytes:
-    """The record of what the tombstone of all bindings leaves."""
+    """Return the record of the chosen bindings, minus those removed by a `*` tombstone."""
     everything, everything_at = chosen[ALL_CONTACTS]
     if get_u16(everything, everything_at + AT_FLAGS) & REMOVED:
         for name in list(chosen):
@@ -158,7 +153,7 @@ def _without_removed(chosen: dict[bytes, tuple[bytes, int]], ours: bytes, theirs
 
 
 def precedes(payload: bytes, at: int, other: bytes, other_at: int) -> bool:
-    """Whether a binding has a lower version than another one, origins deciding between equals."""
+    """Return True if one binding has a lower (version, origin) than another."""
     left = get_u64(payload, at)
     right = get_u64(other, other_at)
     if left != right:
@@ -176,7 +171,7 @@ def _choose(chosen: dict[bytes, tuple[bytes, int]], payload: bytes, at: int) -> 
 
 
 def _assemble(chosen: dict[bytes, tuple[bytes, int]]) -> bytes:
-    """The record of these bindings; of more than a record holds, the live and the newest."""
+    """Build a record from the chosen bindings; if not all fit, prefer live and newer ones."""
     names = sorted(chosen)
     if _fitting(chosen, names) < len(names):
         names.sort(key=lambda name: _wantedness(*chosen[name]), reverse=True)
@@ -185,7 +180,7 @@ def _assemble(chosen: dict[bytes, tuple[bytes, int]]) -> bytes:
 
 
 def _fitting(chosen: dict[bytes, tuple[bytes, int]], names: list[bytes]) -> int:
-    """How many of them, from the first on, fit into one record; one always does."""
+    """Return the number of leading bindings that fit into one record, at least 1."""
     size = HEAD
     for number, name in enumerate(names):
         payload, at = chosen[name]
@@ -201,7 +196,7 @@ def _wantedness(payload: bytes, at: int) -> tuple[bool, int, int]:
 
 
 def record_of(bindings: list[tuple[bytes, int]]) -> bytes:
-    """The record of bindings cut from others: (record, where in it)."""
+    """Build a location record from bindings given as (source record, offset) pairs."""
     count = len(bindings)
     head = bytearray(HEAD + count * BINDING)
     pieces = [b""]
@@ -236,12 +231,12 @@ def _is_sound_brief(body: bytes) -> bool:
 
 
 class BindingsCodec(RecordCodec):
-    """How the records of the location table are read and merged between nodes."""
+    """Codec that validates and merges location records for replication."""
 
     def sound(self, body: bytes) -> bool:
-        """Whether these bytes can be a record, each of its bindings with version, origin and name.
+        """Return True if `body` is a valid full or delta location record.
 
-        The name is the contact, the first of the strings, unless there is a reg-id.
+        Each binding needs a version, an origin, and a contact or reg-id.
         """
         if len(body) > 0 and body[0] == BRIEF:
             return _is_sound_brief(body)
@@ -258,7 +253,7 @@ class BindingsCodec(RecordCodec):
         return count > 0
 
     def newest(self, body: bytes) -> int:
-        """The highest version of its bindings."""
+        """Return the highest version among the record's bindings."""
         p = body
         highest = 0
         for index in range(p[1]):
@@ -268,7 +263,7 @@ class BindingsCodec(RecordCodec):
         return highest
 
     def look(self, body: bytes) -> int:
-        """64-bit sums over its live bindings and over its tombstones."""
+        """Compute the fingerprint sums of the live bindings and of the tombstones."""
         live = 0
         dead = 0
         for index in range(binding_count(body)):
@@ -282,18 +277,18 @@ class BindingsCodec(RecordCodec):
         return 0
 
     def rest(self, body: bytes) -> int:
-        """The hash of the strings."""
+        """Return the hash of the record's strings, which a refresh does not change."""
         p = body
         return hash_words(body, HEAD + p[1] * BINDING)
 
     def brief(self, body: bytes, rest: int) -> bytes:
-        """The record with the hash in place of the strings."""
+        """Return the delta record, with the hash `rest` in place of the strings."""
         p = body
         end = HEAD + p[1] * BINDING
         draft = _draft
         draft.begin()
         draft.add_part(body, 0, end)
-        draft.add_part(body, 0, HASH)  # room for it
+        draft.add_part(body, 0, HASH)  # placeholder for the hash
         q = draft.room
         q[0] = BRIEF
         put_u32(q, 4, end + HASH)
@@ -301,7 +296,10 @@ class BindingsCodec(RecordCodec):
         return draft.take()
 
     def restored(self, body: bytes, ours: bytes | None) -> bytes | None:
-        """The record, with our strings if it came without any and they are the same."""
+        """Expand a delta record with the local strings; return None if they do not match.
+
+        A full record is returned unchanged.
+        """
         if body[0] != BRIEF:
             return body
         end = len(body) - HASH
@@ -320,13 +318,13 @@ class BindingsCodec(RecordCodec):
         return whole if self.sound(whole) else None
 
     def merge(self, ours: bytes, theirs: bytes) -> bytes:
-        """Every binding of both in its newer state; `ours` itself when none of theirs is."""
+        """Merge two location records; return `ours` itself if `theirs` has nothing newer."""
         return merge(ours, theirs)
 
     def prune(self, body: bytes, me: int, now_s: int, grace_s: int, before: int) -> bytes | None:
-        """The record without bindings that ran out and without tombstones below `before`.
+        """Return the record without expired bindings and tombstones below `before`, or None.
 
-        A binding that another node registered runs out `grace_s` later than by our clock.
+        A binding registered on another node expires `grace_s` later than by the local clock.
         """
         count = binding_count(body)
         over = 0

@@ -1,7 +1,7 @@
-"""What has to be written so that a database says what the location table says, and the reverse.
+"""Differences between the location table and its database rows, in both directions.
 
-A row goes for one reason only: this node has removed what it says. What only the database knows is
-taken over, and of two states of one binding the later stays, whoever has it.
+A row is deleted only if this node has removed its binding. Bindings that only the database has are
+loaded, and of two states of one binding the newer wins, wherever it is.
 """
 
 from __future__ import annotations
@@ -15,15 +15,15 @@ from proxy.registrar.layout import REMOVED
 from proxy.registrar.rows import AsTime, Row, identities, location_row, split_aor
 from proxy.registrar.tombstones import name_of, stands_for_all
 
-IN_DOUBT: Final = -1  # in place of a digest: did the last transaction take place?
+IN_DOUBT: Final = -1  # special digest: the outcome of the last transaction is unknown
 
 
 class KnownRows(NamedTuple):
-    """What a database holds of one record, as far as this node has read or written it.
+    """The database rows of one AoR, as far as this node has read or written them.
 
-    `rows`: the number of each row with its version behind it, flat, for there is a Known for each
-    phone. `rest`: a digest of what else its one row says (refreshes.rest_of); 0 when that is not
-    known. `told`: the version of the last removal that the database has been told.
+    `rows` alternates row IDs and versions, in one flat tuple to save memory per phone. `rest` is
+    the digest (`rest_of`) of a single row's other columns, or 0 if unknown. `told` is the version
+    of the last removal written to the database.
     """
 
     rows: tuple[int, ...]
@@ -32,15 +32,16 @@ class KnownRows(NamedTuple):
 
     @property
     def versions(self) -> dict[int, int]:
-        """The version of each row by its number."""
+        """The version of each row, by row ID."""
         return dict(zip(self.rows[::2], self.rows[1::2], strict=True))
 
 
 class Difference(NamedTuple):
-    """Rows to write; rows to delete, each unless it is newer than the version beside it.
+    """The database writes needed for one AoR.
 
-    `removed`: tombstones that the database has not been told of. `known` afterwards, None when
-    nothing is left.
+    `rows` are written. `deleted` maps row IDs to versions; a row is deleted unless it is newer.
+    `removed` are tombstones not yet written to the database. `known` is the state afterwards, or
+    None if nothing is left.
     """
 
     rows: list[Row]
@@ -53,7 +54,7 @@ NOTHING: Final = KnownRows(())
 
 
 def known_of(versions: Iterable[tuple[int, int]], rest: int = 0, told: int = 0) -> KnownRows:
-    """What is known of rows, each a number and its version."""
+    """Return a `KnownRows` for (row ID, version) pairs."""
     return KnownRows(tuple(each for pair in versions for each in pair), rest, told)
 
 
@@ -65,12 +66,12 @@ def difference(
     by_call_id: bool,
     home: bytes = b"",
 ) -> Difference | None:
-    """From what the database holds to what the table holds; None when they agree.
+    """Return the writes that bring an AoR's rows up to date, or None if none are needed.
 
-    `home` is the domain that rows do not name, where OpenSIPS does without domains.
+    `home` is the domain to omit from rows when OpenSIPS runs without domains.
 
-    Every change of a binding raises its version, so a row with an equal one is as it should be. One
-    with a later version comes from a clock that was wrong: it is deleted first, or it would stay.
+    Every change raises a binding's version, so a row with an equal version is current. A row with a
+    higher version comes from a wrong clock; it is deleted first, or it would never be replaced.
     """
     before = known or NOTHING
     had = before.versions
@@ -79,7 +80,7 @@ def difference(
     removed = [tombstone for tombstone in dead if tombstone.version > before.told]
     is_equal = sorted(had.values()) == sorted(binding.version for binding in live)
     if is_equal and not removed and before.rest != IN_DOUBT:
-        return None  # also where OpenSIPS has given a row another number
+        return None  # even if OpenSIPS has changed a row's ID
     user, domain = split_aor(key)
     name = user if home else key
     now = dict(zip(identities(name, live, by_call_id), live, strict=True))
@@ -108,14 +109,14 @@ def difference(
 
 
 def is_removed_by(tombstone: Binding, binding: Binding) -> bool:
-    """Whether a binding is what a tombstone says is gone."""
+    """Return True if a tombstone removes `binding`."""
     if binding.version >= tombstone.version:
         return False
     return stands_for_all(tombstone) or name_of(tombstone) == name_of(binding)
 
 
 def uncertain(before: KnownRows | None, after: KnownRows | None) -> KnownRows:
-    """What to believe when nobody knows whether a transaction took place: all rows of both."""
+    """Return the assumed rows after a transaction with unknown outcome: those of both states."""
     old, new = (before or NOTHING), (after or NOTHING)
     rows = old.versions
     for identity, version in new.versions.items():
@@ -129,10 +130,10 @@ def merge_loaded(
     now: int,
     same: Callable[[Binding, Binding], bool],
 ) -> list[Binding] | None:
-    """The record of an AoR after its rows have been read; None when the table's stays as it is.
+    """Merge bindings loaded from the database into an AoR's; return None if nothing changes.
 
-    A row that the table lacks is taken over, unless the table remembers a later removal. One that
-    has run out counts where it is the later state of a binding that the table has.
+    A row that the table lacks is added unless the table has a later removal. An expired row is used
+    only if it is the newer state of a binding in the table.
     """
     merged = list(stored)
     changed = False

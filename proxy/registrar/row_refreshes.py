@@ -1,8 +1,8 @@
-"""Plain refreshes: a phone that registers again as before changes four columns of its one row.
+"""Fast path for writing registration refreshes, which update four columns of one row.
 
-Nearly all that a registrar writes is that. A digest of the rest of the record tells that the row
-has it already; statements.refresh then takes the four columns, and only if the row still carries
-the version that was written last, so that nobody else's row is touched.
+Nearly all registrar writes are such refreshes. A digest of the record's other fields shows that the
+row already has them. The UPDATE applies only if the row still has the version written last, so it
+never overwrites another writer's row.
 """
 
 from __future__ import annotations
@@ -28,16 +28,16 @@ from proxy.shm.table import Table
 if not cython.compiled:
     from proxy.shm.words import get_u16, get_u32, get_u64, put_u32, put_u64
 
-# Versions with their mark: as the row has it, and from now on.
+# Parameters of the UPDATE. "known" and "now" are the old and new versions with their prefix.
 REFRESH = ("identity", "known", "expires", "cseq", "modified", "now")
 Refresh = tuple[int, str, int, int, str, str]
 
 MARK = OURS
-MOST_CSEQ = 0x7FFF_FFFF  # cseq has a sign in OpenSIPS' table
+MOST_CSEQ = 0x7FFF_FFFF  # cseq is signed in OpenSIPS' table
 
 
 class Sorted(NamedTuple):
-    """Records that have changed: what is refreshed, what is known after it, and all others."""
+    """Changed records, split into plain refreshes (with the resulting row state) and others."""
 
     refreshed: list[Refresh]
     known: dict[bytes, KnownRows]
@@ -45,9 +45,9 @@ class Sorted(NamedTuple):
 
 
 def rest_of(payload: bytes) -> int:
-    """A digest of all that a plain refresh leaves as it is; 0 when there is not just one binding.
+    """Return a digest of the fields that a refresh leaves unchanged; 0 unless one binding.
 
-    It is keyed anew in every process: no phone can make two records that look alike.
+    The hash is seeded randomly in each process, so a phone cannot craft a collision.
     """
     if binding_count(payload) != 1:
         return 0
@@ -67,7 +67,7 @@ def sort_out(
     node: int,
     as_time: AsTime,
 ) -> Sorted:
-    """Tell plain refreshes that this node has taken from all other changes."""
+    """Separate the plain refreshes received by this node from all other changed records."""
     refreshed: list[Refresh] = []
     after: dict[bytes, KnownRows] = {}
     others: list[tuple[bytes, bytes | None]] = []
@@ -88,7 +88,7 @@ def sort_out(
         p = payload
         new_version = get_u64(p, HEAD + AT_VERSION)
         if new_version == version:
-            continue  # it has been written already
+            continue  # already written
         if get_u16(p, HEAD + AT_ORIGIN) != node:
             others.append((key, payload))  # another node may have written it first
             continue

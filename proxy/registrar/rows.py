@@ -1,10 +1,12 @@
-"""Bindings as rows of OpenSIPS' `location`, and back.
+"""Conversion between bindings and rows of OpenSIPS' `location` table.
 
-What the table has no column for goes into `kv_store`, which is JSON in OpenSIPS too: the version
-first and of fixed width, so that SQL can compare it, then the sharing tag under OpenSIPS' own name.
-So does what a column cannot hold: a text that is too long for it or not UTF-8 stands there whole,
-and in its column as well as it can be. OpenSIPS keeps these keys, in another order, and says in the
-columns alone what is new: a key counts as long as its column says the same.
+Data without a column goes into `kv_store`, which is JSON in OpenSIPS too. The version comes first,
+with a fixed width so that SQL can compare it. The sharing tag uses OpenSIPS' own key. A string that
+is too long for its column or is not UTF-8 is stored in full in `kv_store`, and approximated in the
+column.
+
+OpenSIPS preserves these keys in a different order but updates only the columns, so a key is valid
+only while its column still matches it.
 """
 
 from __future__ import annotations
@@ -25,10 +27,10 @@ from proxy.shm.named_values import pairs
 from proxy.sip.socket_names import socket_name, socket_reach
 
 Row = dict[str, Any]
-AsTime = Callable[[int], Any]  # wall seconds to what the database takes as a DATETIME
+AsTime = Callable[[int], Any]  # converts Unix time to the database's DATETIME value
 
 ALL_METHODS: Final = 0xFFFF_FFFF
-OURS: Final = '{"_v":"'  # how kv_store begins in a row that this program wrote
+OURS: Final = '{"_v":"'  # prefix of kv_store in a row written by sipherd
 HEX: Final = "0123456789abcdefABCDEF"
 LAST_TIME: Final = 0xFFFF_FFFF
 VERSIONS_PER_SECOND: Final = 1_000 << 16  # of the hybrid clock
@@ -44,13 +46,14 @@ WIDTHS: Final = {
     "socket": 64,
     "sip_instance": 255,
 }
-NUL: Final = "\u2400"  # for a zero byte, which OpenSIPS takes for a mistake
+NUL: Final = "\u2400"  # replaces a zero byte, which OpenSIPS treats as an error
 NUL_ESCAPED: Final = "\\u2400"
-WHOLE: Final = {column: f"_{column}" for column in WIDTHS}  # where in kv_store
+# kv_store key for each column's full value
+WHOLE: Final = {column: f"_{column}" for column in WIDTHS}
 
 
 def split_aor(key: bytes) -> tuple[bytes, bytes]:
-    """The user and the domain of an address-of-record; one that has no @ is all user."""
+    """Split an address of record into user and domain; without an @, the domain is empty."""
     if b"@" not in key:
         return key, b""
     user, _, domain = key.rpartition(b"@")
@@ -58,17 +61,18 @@ def split_aor(key: bytes) -> tuple[bytes, bytes]:
 
 
 def location_row(key: bytes, binding: Binding, identity: int, as_time: AsTime) -> Row:
-    """The row of one binding of the AoR `key`; `identity` is its contact_id."""
+    """Return the row for one binding of the AoR `key`; `identity` is its contact_id."""
     user, domain = split_aor(key)
     behind_nat = binding.flags & BEHIND_NAT
     more: dict[str, str] = {}
     if not behind_nat and binding.received:
         more["_rc"] = binding.received.decode("latin-1")
-    if binding.q % 10 and binding.q > 0:  # FLOAT(10,2)
+    if binding.q % 10 and binding.q > 0:  # the column is FLOAT(10,2)
         more["_q"] = str(binding.q)
     if binding.reg_id:
         more["_ri"] = str(binding.reg_id)
-    more["_on"] = str(binding.origin)  # always, for OpenSIPS puts it first: version_of
+    # always set: OpenSIPS moves it first, which `version_of` detects
+    more["_on"] = str(binding.origin)
     if binding.flags >> FLAG_SHIFT:
         more[OWN_FLAGS] = str(binding.flags)
     row: Row = {
@@ -104,18 +108,18 @@ def location_row(key: bytes, binding: Binding, identity: int, as_time: AsTime) -
 
 
 def key_values(version: int, more: Mapping[str, str]) -> str:
-    """The kv_store of a row: JSON, the version at its fixed place; `more` is never empty."""
+    """Return the kv_store JSON for a row, with the version first; `more` must not be empty."""
     texts = orjson.dumps(more).decode()
     if "\\u0000" in texts:
         more = {name: text.replace("\0", NUL) for name, text in more.items()}
         texts = orjson.dumps(more).decode()
-    if not texts.isascii():  # a column may have no other letters
+    if not texts.isascii():  # the column may accept only ASCII
         texts = json.dumps(more, separators=(",", ":"))
     return f'{OURS}{version:016x}",{texts[1:]}'
 
 
 def fitting(column: str, value: bytes, more: dict[str, str]) -> str:
-    """`value` as its column can hold it; what would lose something stands in `more` as well."""
+    """Return `value` as its column can store it; if that is lossy, add it in full to `more`."""
     text = value.decode("utf-8", "replace")
     is_whole = "\0" not in text and "\ufffd" not in text
     if is_whole and len(text) <= WIDTHS[column] and text[-1:] != " ":
@@ -125,7 +129,7 @@ def fitting(column: str, value: bytes, more: dict[str, str]) -> str:
 
 
 def plain_row(row: Row) -> Row:
-    """A row for a database that refuses other characters than ASCII, with nothing lost."""
+    """Return an ASCII-only copy of a row, with the original strings preserved in kv_store."""
     more = parse_key_values(row["kv_store"])
     version = more.pop("_v", "0")
     for column in WIDTHS:
@@ -141,7 +145,7 @@ def plain_row(row: Row) -> Row:
 
 
 def version_of(kv_store: Any) -> int:
-    """The version in a row's kv_store; 0 for rows that others wrote, or have written anew."""
+    """Return the version at the start of a row's kv_store, or 0 if another program wrote it."""
     if not isinstance(kv_store, str) or not kv_store.startswith(OURS):
         return 0
     digits = kv_store[len(OURS) : len(OURS) + 16]
@@ -149,7 +153,7 @@ def version_of(kv_store: Any) -> int:
 
 
 def parse_key_values(kv_store: Any) -> dict[str, str]:
-    """The texts in a row's kv_store; whatever else may stand there counts for nothing."""
+    """Return the string values of a row's kv_store, ignoring everything else."""
     if not isinstance(kv_store, str):
         return {}
     try:
@@ -165,17 +169,18 @@ def parse_key_values(kv_store: Any) -> dict[str, str]:
 
 
 class RowReader:
-    """Makes bindings of rows, ours and OpenSIPS', whatever somebody may have put into them."""
+    """Converter from `location` rows of sipherd or OpenSIPS to bindings; tolerates bad values."""
 
     def __init__(
         self, default_domain: bytes, as_seconds: Callable[[Any], int], names_domains: bool = True
     ) -> None:
         self.default_domain = default_domain
-        self.names_domains = names_domains  # whether our own rows without a domain have none
+        # an empty domain in a row written by sipherd means no domain
+        self.names_domains = names_domains
         self.as_seconds = as_seconds
 
     def aor(self, row: Mapping[str, Any]) -> bytes:
-        """Whose row it is: OpenSIPS leaves `domain` empty when it does not use domains."""
+        """Return a row's AoR key. OpenSIPS leaves `domain` empty when it does not use domains."""
         return self._aor(row, parse_key_values(row["kv_store"]))
 
     def _aor(self, row: Mapping[str, Any], more: dict[str, str]) -> bytes:
@@ -186,7 +191,7 @@ class RowReader:
         return user + b"@" + domain if domain else user
 
     def binding(self, row: Mapping[str, Any]) -> tuple[bytes, Binding]:
-        """The AoR and the binding of a row."""
+        """Return the AoR key and the binding of a row."""
         more = parse_key_values(row["kv_store"])
         made = Binding(_bytes("contact", row, more))
         made.call_id = _bytes("callid", row, more) or DEFAULT_CALL_ID.encode()
@@ -198,7 +203,7 @@ class RowReader:
         made.socket = socket_reach(_bytes("socket", row, more))
         made.methods = ALL_METHODS if row["methods"] is None else _number(row["methods"])
         made.version = version_of(row["kv_store"])
-        # A DATETIME has no zone; the version has the moment, and knows no summer time.
+        # Prefer the version's timestamp: a DATETIME has no time zone and is affected by DST.
         changed = made.version // VERSIONS_PER_SECOND or self.as_seconds(row["last_modified"])
         made.modified = min(max(changed, 0), LAST_TIME)
         made.tag = more.get("_st", "").encode("latin-1", "ignore")
@@ -207,14 +212,15 @@ class RowReader:
         made.origin = _number(more.get("_on"), 0xFFFF)
         made.q = _q(row["q"], more)
         made.flags = _number(more.get(OWN_FLAGS), 0xFFFF)
-        if "_v" in more and OWN_FLAGS not in more:  # 0.1.0 had them in OpenSIPS' column
+        if "_v" in more and OWN_FLAGS not in more:  # 0.1.0 stored them in OpenSIPS' column
             made.flags = _number(row["flags"], 0x7FFF) << FLAG_SHIFT
-        made.flags &= ~REMOVED  # no row of a contact removes it
+        made.flags &= ~REMOVED  # a contact row is never a tombstone
         received = _bytes("received", row, more)
         if received or NAT in str(row["cflags"] or "").split():
             made.flags |= BEHIND_NAT
         made.received = _reach(received)
-        if not received and str(row["kv_store"]).startswith(OURS):  # nobody has moved since
+        # no other program has rewritten the row
+        if not received and str(row["kv_store"]).startswith(OURS):
             made.received = more.get("_rc", "").encode("latin-1", "ignore")
         return self._aor(row, more), made
 
@@ -234,7 +240,7 @@ def _bytes(column: str, row: Mapping[str, Any], more: dict[str, str]) -> bytes:
 
 def _later(text: str) -> dict[bytes, bytes]:
     try:
-        if not text.startswith("{"):  # earlier versions wrote them as records have them
+        if not text.startswith("{"):  # earlier versions used the binary list format
             return dict(pairs(text.encode("latin-1")))
         said = orjson.loads(text)
         return {name.encode("latin-1"): value.encode("latin-1") for name, value in said.items()}
@@ -250,7 +256,7 @@ def _number(value: Any, most: int = ALL_METHODS) -> int:
 
 
 def _expiry(value: Any) -> int:
-    """What is no number is over: nobody is registered for ever by a slip of the pen."""
+    """Parse the `expires` column; an invalid value counts as expired rather than permanent."""
     try:
         return min(max(int(value or 0), 0), LAST_TIME)
     except (ValueError, OverflowError, TypeError):
@@ -263,18 +269,18 @@ def _q(value: Any, more: dict[str, str]) -> int:
         exact = int(more.get("_q", rounded))
     except (ValueError, OverflowError, TypeError):
         return -1
-    if abs(exact - rounded) > 5:  # somebody has changed the column since
+    if abs(exact - rounded) > 5:  # the column has been changed since
         exact = rounded
     return exact if 0 <= exact <= 1_000 else -1
 
 
 def _reach(uri: bytes) -> bytes:
-    """Where a `received` URI such as sip:192.0.2.1:5060;transport=udp leads."""
+    """Return the address in a `received` URI such as sip:192.0.2.1:5060;transport=udp."""
     return uri.rpartition(b"@")[2].removeprefix(b"sip:").replace(b";transport=udp", b"")
 
 
 def identities(key: bytes, bindings: list[Binding], by_call_id: bool) -> list[int]:
-    """The contact_id of each binding; `by_call_id` where Call-IDs tell equal contacts apart."""
+    """Return the contact_id of each binding; `by_call_id` includes the Call-ID in it."""
     return contact_ids(
         key, [(each.contact, each.call_id if by_call_id else b"") for each in bindings]
     )

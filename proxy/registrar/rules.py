@@ -1,4 +1,4 @@
-"""What an operator decides about registrations."""
+"""Configuration of the registrar."""
 
 from __future__ import annotations
 
@@ -15,17 +15,17 @@ from proxy.registrar.methods import methods_mask
 from proxy.registrar.push import PushRules
 
 PATH_MODES = ("none", "off", "lazy", "strict")
-BRIEF_LIMIT = 3600  # RFC 3261 §10.3-7: nothing of an hour or more is ever "too brief"
+BRIEF_LIMIT = 3600  # RFC 3261 §10.3, step 7: an hour or more is never "too brief"
 KNOWN_ALLOWS = 1024
 
 
 def no_jitter() -> float:
-    """The draw of a registrar that shortens nothing."""
+    """Return 0.0; the random source for a registrar without expiry jitter."""
     return 0.0
 
 
 class RegistrarRules:
-    """The settings of one registrar, checked once; ValueError names the one that cannot be."""
+    """Validated registrar settings. The constructor raises `ValueError` for an invalid one."""
 
     def __init__(
         self,
@@ -55,7 +55,7 @@ class RegistrarRules:
         self.default_expires = default_expires
         self.min_expires = min_expires
         self.max_expires = max_expires or EXPIRES_SECONDS
-        self.nat_expires = nat_expires  # the longest for a phone behind a NAT; 0: as for others
+        self.nat_expires = nat_expires  # maximum expiry behind a NAT; 0 = no separate limit
         self.expires_jitter = expires_jitter
         self.uniform = uniform
         self.max_contacts = max_contacts or CONTACTS_PER_REGISTER
@@ -67,10 +67,10 @@ class RegistrarRules:
         self.echoes_path = path_mode in ("lazy", "strict")
         self.demands_path = path_mode == "strict"
         self.match_call_id = match_call_id
-        self.replicated = replicated  # what is removed leaves a tombstone
+        self.replicated = replicated  # removed bindings leave tombstones
         self.node = node
         self.tag = tag
-        self.push = push  # None: nobody is woken, and contacts are kept as they come
+        self.push = push  # None disables push; contacts are then stored unchanged
         self._masks: dict[bytes, int] = {}
         self._check(when_full, short_expires, path_mode, retry_after)
 
@@ -101,7 +101,7 @@ class RegistrarRules:
                 raise ValueError(sentence)
 
     def methods_of(self, allow: bytes) -> int:
-        """The bits of an Allow value; there are few kinds of phones, so they are remembered."""
+        """Return the bit mask for an Allow value, cached because few distinct values occur."""
         mask = self._masks.get(allow)
         if mask is None:
             mask = methods_mask(allow)
@@ -113,11 +113,11 @@ class RegistrarRules:
         return mask
 
     def is_brief(self, seconds: int) -> bool:
-        """Whether a wish for `seconds` is one RFC 3261 §10.3-7 lets us refuse with 423."""
+        """Return True if an expiry of `seconds` is rejected with 423 (RFC 3261 §10.3, step 7)."""
         return self.refuse_brief and 0 < seconds < self.min_expires and seconds < BRIEF_LIMIT
 
     def granted(self, seconds: int) -> int:
-        """What a wish for `seconds` > 0 gets: bounded, then shortened by the jitter."""
+        """Return the expiry granted for a requested `seconds` > 0: clamped, then cut by jitter."""
         if seconds < self.min_expires:
             return self.min_expires
         if seconds > self.max_expires:

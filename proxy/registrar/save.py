@@ -1,4 +1,4 @@
-"""REGISTER: RFC 3261 §10.3 against the location table, all of it or nothing of it."""
+"""Atomic processing of REGISTER requests against the location table (RFC 3261 §10.3)."""
 
 from __future__ import annotations
 
@@ -48,17 +48,17 @@ if not cython.compiled:
     from proxy.registrar.fast_refresh_pure import UsualRefresh
     from proxy.shm.words import get_u32
 
-ATTEMPTS = 8  # commits lost in a row to other processes before the phone is told to come back
+ATTEMPTS = 8  # commit conflicts in a row before replying 503
 
 
 @cython.freelist(16)
 @cython.cclass
 class RegisterResult:
-    """The answer to a REGISTER: what the caller puts on the wire, and what it did."""
+    """The response to send for a REGISTER, with the AoR and whether its record changed."""
 
     status: int
     reason: bytes
-    headers: bytes  # whole lines
+    headers: bytes  # complete header lines
     aor: bytes
     changed: bool  # a new record was committed
 
@@ -67,7 +67,7 @@ class RegisterResult:
 
 
 def make_result(status: int, reason: bytes, headers: bytes, aor: bytes) -> RegisterResult:
-    """An answer that tells of no change."""
+    """Return a `RegisterResult` with `changed` set to False."""
     result = RegisterResult.__new__(RegisterResult)
     result.status = status
     result.reason = reason
@@ -79,7 +79,7 @@ def make_result(status: int, reason: bytes, headers: bytes, aor: bytes) -> Regis
 
 @cython.cclass
 class Registrar:
-    """Registers phones in a table, by rules that a reload replaces."""
+    """The registrar: applies REGISTER requests to a location table. A reload replaces `rules`."""
 
     def __init__(
         self,
@@ -94,16 +94,16 @@ class Registrar:
         self.clock = clock
         self.faults = faults
         self.usual = UsualRefresh()
-        # hears of a phone that is new (1), has moved (2) or has left (3), before that is so
+        # Called before the commit when a contact is added (1), moved (2) or removed (3).
         self.witness = witness
 
     def save(
         self, request: Message, source: Address, listener: bytes, now_ms: int
     ) -> RegisterResult:
-        """Register, refresh, remove or list bindings as asked; never raises for its sake.
+        """Add, refresh, remove or list bindings for a REGISTER and return the response.
 
-        The status is 0 while somebody holds the record's lock: whoever asks again, as
-        phones do after half a second, finds it free.
+        An invalid request yields an error response, not an exception. Status 0 means that the
+        record is locked and no response should be sent; the phone retransmits after half a second.
         """
         table, rules, faults, usual = self.table, self.rules, self.faults, self.usual
         now = now_ms // 1_000
@@ -140,9 +140,10 @@ class Registrar:
         return make_result(503, b"Service Unavailable", rules.retry_after, aor)
 
     def phones_of(self, uri: Uri, method: str, now: int) -> list[Target]:
-        """The live contacts of whoever is called by `uri`, by whatever name of ours he registered.
+        """Return the live contacts of the user in `uri` that allow `method`, highest q first.
 
-        Those that take `method` ("" = any), the most wanted first.
+        The user may have registered under any local domain or address. An empty `method` matches
+        every contact.
         """
         domains = self.rules.domains
         targets = lookup(self.table, domains.aor(uri), method, now, self.faults)
@@ -154,7 +155,7 @@ class Registrar:
         return targets
 
     def attempt(self, wanted: Registration) -> RegisterResult | None:
-        """One snapshot, one plan, one commit; None when another process committed in between."""
+        """Try once to read, update and commit the AoR; return None on a commit conflict."""
         payload, stamp = self.table.snapshot(wanted.aor)
         count = 0
         if payload is not None:
@@ -174,7 +175,7 @@ class Registrar:
     def refresh(
         self, wanted: Registration, payload: bytes, count: int, stamp: int, at: int
     ) -> RegisterResult | None:
-        """Prolong the binding at `at`."""
+        """Refresh the binding at offset `at`; return None on a commit conflict."""
         contact = wanted.contacts[0]
         record = patched(
             payload,
@@ -197,11 +198,11 @@ class Registrar:
     def replace(
         self, wanted: Registration, payload: bytes | None, count: int, stamp: int
     ) -> RegisterResult | None:
-        """The general case: decode, apply all of the request, encode."""
+        """Decode the record, apply the whole REGISTER and commit; return None on a conflict."""
         stored = decode(payload) if count and payload is not None else []
         live = [binding for binding in stored if binding.is_live(wanted.now)]
         rules = wanted.rules
-        # The plan changes the bindings themselves, so the names they had are taken before.
+        # Create the tombstones first, because `make_plan` modifies the bindings in place.
         each_leaves_one = rules.replicated and not wanted.star
         gone = tombstones_of(live, wanted.now, rules.node) if each_leaves_one else []
         plan = make_plan(live, wanted)
@@ -210,7 +211,7 @@ class Registrar:
         if payload is None and not plan.changes and is_crowded(self.table):
             return _answer(
                 wanted, None, 0
-            )  # what only other nodes may have is not worth a slot now
+            )  # no room for a tombstone of a binding that only other nodes may have
         version = self.clock.tick(wanted.now_ms, _floor(stored))
         for binding in plan.changed:
             binding.version = version
@@ -222,18 +223,20 @@ class Registrar:
         witness = self.witness if plan.news else None
         has_room = payload is not None or self.table.count < self.table.capacity
         if witness is not None and has_room:
-            witness(plan.news, wanted)  # first: a phone whose worker is killed here asks again
+            # before the commit, so that a crash here causes a retransmission
+            witness(plan.news, wanted)
         if not commit_record(self.table, wanted.aor, stamp, record):
             return None
         if witness is not None and not has_room:
-            witness(plan.news, wanted)  # a full table takes one more after a writer's death
+            # a full table can accept one more record after a writer died
+            witness(plan.news, wanted)
         result = _answer(wanted, record, len(kept))
         result.changed = True
         return result
 
 
 def _plain_refresh(payload: bytes, count: int, wanted: Registration) -> int:
-    """Where the binding is that the request merely prolongs; 0 when it does anything else."""
+    """Return the offset of the binding that a REGISTER only refreshes, or 0 otherwise."""
     contact = wanted.contacts[0]
     at = find_contact(payload, count, contact.uri)
     if (
@@ -260,7 +263,7 @@ def _floor(stored: list[Binding]) -> int:
 
 
 def _answer(wanted: Registration, record: bytes | None, count: int) -> RegisterResult:
-    """The 200: every live binding, and the Path when the phone understands one."""
+    """Return the 200 with all live bindings, and the Path if the phone supports it."""
     headers = b""
     if record is not None and count:
         headers = contact_lines(record, count, wanted.now)

@@ -1,9 +1,9 @@
-"""Records of which only tombstones are left: how much of the table they may take.
+"""Limit on the part of the location table that tombstone-only records may occupy.
 
-They stay until every node has them, so while one is away they add up. What is registered comes
-first: when there are too many, or the table is about to be full, those go that every node has, and
-then the oldest, whoever lacks them. A node that was away then may bring such a binding back, until
-that runs out.
+Tombstones stay until every node has them, so they accumulate while a node is down. Live
+registrations have priority. If there are too many tombstones or the table is nearly full, those
+that every node has are deleted first, then the oldest. A node that was down may then bring such a
+binding back until it expires.
 """
 
 from __future__ import annotations
@@ -13,17 +13,17 @@ from proxy.registrar.record import binding_count, highest_version, units_of
 from proxy.shm.layout import NOBODY
 from proxy.shm.table import Table
 
-SHARE = 4  # one in so many records that the table may hold
-LAST = 16  # and none while the last such part of it is in use
+SHARE = 4  # tombstone-only records may fill 1/4 of the table
+LAST = 16  # and none may remain once the last 1/16 is in use
 
 
 def is_crowded(table: Table) -> bool:
-    """Whether tombstones may take no more of a location table."""
+    """Return True if a location table has more tombstone-only records than allowed."""
     return surplus(table) > 0
 
 
 def surplus(table: Table) -> int:
-    """How many records of tombstones should not be there."""
+    """Return how many tombstone-only records must be deleted; 0 or less means none."""
     graves = table.units // NOBODY
     most = table.capacity // SHARE
     room = table.capacity - table.capacity // LAST - table.count
@@ -31,24 +31,24 @@ def surplus(table: Table) -> int:
 
 
 class TombstoneCollector:
-    """Makes room, a part of the table at a time: one walk to see how old they are, one to act."""
+    """Incremental collector of tombstones: one scan finds the age cutoff, the next deletes."""
 
     def __init__(self, table: Table) -> None:
         self.table = table
-        self.forgotten = 0  # that some node may lack
+        self.forgotten = 0  # deleted tombstones that some node may lack
         self._cursor = 0
-        self._before = 0  # versions below this one go
-        self._versions: list[int] = []  # of what the present walk has left
+        self._before = 0  # tombstones with lower versions are deleted
+        self._versions: list[int] = []  # versions of the tombstones kept in the current scan
 
     @property
     def under_way(self) -> bool:
-        """Whether a walk has begun and not come to its end."""
+        """True while a scan of the table is in progress."""
         return self._cursor != 0
 
     def tick(self, settled: int, limit: int) -> int:
-        """About `limit` records' work; every node has the versions below `settled`.
+        """Scan about `limit` records and return the number of records deleted.
 
-        How many records have gone.
+        `settled` is the version below which every node has all changes.
         """
         table = self.table
         if not is_crowded(table) or table.units < NOBODY:
@@ -74,11 +74,11 @@ class TombstoneCollector:
         payload, stamp = self.table.snapshot(key)
         try:
             return payload == seen and self.table.commit(key, stamp, None, 0, 0)
-        except LockTimeout:  # the next walk comes by here
+        except LockTimeout:  # the next scan retries
             return False
 
     def _oldest(self, count: int) -> int:
-        """The version below which so many of those lie that were seen."""
+        """Return the version cutoff that covers the `count` oldest tombstones scanned."""
         versions, self._versions = sorted(self._versions), []
         if count <= 0 or not versions:
             return 0

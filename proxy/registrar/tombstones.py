@@ -1,31 +1,29 @@
-"""What a removed binding leaves behind where other nodes hold it too (R11).
+"""Tombstones for removed bindings in a cluster (R11).
 
-Without it, a node that has not heard of the removal would bring the binding back.
+Without a tombstone, a node that missed the removal would bring the binding back.
 
-`expires` is of the origin's clock. At its origin a part ends then; elsewhere 5 s and twice the
-measured difference of the clocks later. No message is sent for it. What has run out is not taken
-from a peer unless it replaces something.
+`expires` refers to the origin node's clock. The binding expires then on that node, and on other
+nodes 5 s plus twice the measured clock offset later. Expiry is not replicated. An expired binding
+from a peer is accepted only if it replaces an older one.
 
-A tombstone may go when
+A tombstone can be dropped when either condition holds:
 
-- `longest_life_s` (the longest registration, 7200 s) plus grace and twice `max_lead_ms` have
-  passed since its version: everything it could delete has run out; or
-- every node has told by `stable` that every node has it, with `max_lead_ms` to spare, and it is
-  ten minutes old, so that no frame from before can still be under way.
+- `Pace.longest_life_s` (the longest registration, 7200 s), the grace time and twice `max_lead_ms`
+  have passed since its version, so everything that it could delete has expired.
+- Every node's `stable` time, less `max_lead_ms`, shows that all nodes have it, and it is ten
+  minutes old, so that no earlier frame can still be in flight.
 
-Ended calls, of which a busy node has many, need only the second, without the ten minutes: whoever
-could still send an older state of them has told that it has the newer one.
+Ended calls, which are numerous on a busy node, need only the second condition, without the ten
+minutes: every node that could send an older state has confirmed the newer one.
 
-Tombstones of location alone may take a quarter of its table, and nothing of its last sixteenth
-(`proxy/registrar/tombstone_collection.py`). Beyond that they go as soon as every node has them,
-without the ten minutes, and if that is not enough, the oldest, whoever lacks them, each counted
-(`removals_forgotten`): a phone that registers comes before the memory of one that has gone. While
-it is so, nothing new is written for what is only known elsewhere: the REGISTER that removes a
-contact nobody here has heard of is answered and leaves nothing, so nobody fills the table with
-names.
+Tombstone-only location records may fill a quarter of the table, but not its last sixteenth
+(`TombstoneCollector`). Beyond that they are dropped as soon as every node has them. If that is not
+enough, the oldest are dropped anyway and counted (`removals_forgotten`), because new registrations
+have priority. Meanwhile a REGISTER that removes a contact unknown to this node succeeds without
+leaving a tombstone, so that such requests cannot fill the table.
 
-With records that live for ever set `longest_life_s` to 0: then only the second holds, and a node
-that is away for long keeps tombstones alive on the others.
+If records can live forever, set `Pace.longest_life_s` to 0. Only the second condition then applies,
+and a node that is down for long keeps tombstones alive on the others.
 """
 
 from __future__ import annotations
@@ -38,14 +36,14 @@ MOST = REMOVED_CONTACTS
 
 
 def name_of(binding: Binding) -> bytes:
-    """What makes two bindings one; replica.identity() reads the same from a record's bytes."""
+    """Return the identity of a binding, as `identity` does for an encoded record."""
     if binding.reg_id == 0:
         return binding.contact
     return binding.instance.lower() + b"\0%d" % binding.reg_id
 
 
 def tombstone_of(binding: Binding, now: int, node: int) -> Binding:
-    """The tombstone of a binding: its name and no more, a version is still to be given."""
+    """Return a tombstone with only a binding's identity; the caller assigns its version."""
     made = Binding(b"" if binding.reg_id else binding.contact)
     if binding.reg_id:
         made.instance = binding.instance
@@ -58,26 +56,26 @@ def tombstone_of(binding: Binding, now: int, node: int) -> Binding:
 
 
 def all_of_them() -> list[Binding]:
-    """What stands for all bindings of an AoR, also for those that other nodes know alone."""
+    """Return the `*` binding that represents all of an AoR's bindings on every node."""
     return [Binding(ALL_CONTACTS)]
 
 
 def stands_for_all(binding: Binding) -> bool:
-    """Whether it is such a tombstone."""
+    """Return True if `binding` is a `*` tombstone, which removes all older bindings."""
     return binding.flags & REMOVED != 0 and binding.contact == ALL_CONTACTS
 
 
 def tombstones_of(bindings: list[Binding], now: int, node: int) -> list[Binding]:
-    """The tombstones of live bindings, to be made before anything changes these."""
+    """Return tombstones for live bindings. Call it before the bindings are modified."""
     return [tombstone_of(binding, now, node) for binding in bindings]
 
 
 def buried(
     kept: list[Binding], stored: list[Binding], gone: list[Binding], version: int
 ) -> list[Binding]:
-    """`kept`, the tombstones in `stored`, and those of `gone`: each unless it is kept after all.
+    """Return `kept` plus the tombstones in `stored` and `gone` that no kept binding replaces.
 
-    The one of all bindings takes the place of those before it. Of too many the newest stay.
+    A `*` tombstone replaces all older ones. If there are too many, only the newest are kept.
     """
     names = {name_of(binding) for binding in kept}
     dead: dict[bytes, Binding] = {}

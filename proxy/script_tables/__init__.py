@@ -1,1 +1,1 @@
-"""What policies keep under names of their own, for all workers and nodes."""
+"""Key-value tables for policies, shared by all workers and cluster nodes."""

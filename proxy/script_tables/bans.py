@@ -1,4 +1,4 @@
-"""Whom the flood guard keeps out on all nodes: a table of its own says until when."""
+"""Cluster-wide address bans, replicated through a dedicated script table."""
 
 from __future__ import annotations
 
@@ -10,9 +10,12 @@ from proxy.shm.sources import Sources
 def follow(
     sources: Sources, trusted: Trusted, name: bytes, body: bytes | None, wall_ms: int, now_ms: int
 ) -> bool:
-    """Do here what the record of an address says; whether it is banned. Times as in each table."""
+    """Apply a replicated ban record to the local flood guard; return True if banned.
+
+    The record expires in wall-clock time (`wall_ms`); `now_ms` is the clock of `sources`.
+    """
     try:
-        source = source_of(name[1:].decode())  # behind the zero byte
+        source = source_of(name[1:].decode())  # skip the leading zero byte
     except ValueError:
         return False
     live = read(body).live(wall_ms)

@@ -1,4 +1,4 @@
-"""How nodes read and merge what policies keep (proxy/versions/record_codec.py)."""
+"""The replication codec that validates and merges script table records."""
 
 from __future__ import annotations
 
@@ -9,10 +9,10 @@ from proxy.versions.record_codec import RecordCodec
 
 
 class ScriptCodec(RecordCodec):
-    """Records of tables of policies: they travel as they are stored."""
+    """Replication codec for script table records, which are sent in their stored form."""
 
     def sound(self, body: bytes) -> bool:
-        """Whether these bytes can be a body."""
+        """Return True if `body` decodes as a valid record."""
         try:
             decode(body)
         except CorruptRecord:
@@ -20,27 +20,27 @@ class ScriptCodec(RecordCodec):
         return True
 
     def newest(self, body: bytes) -> int:
-        """The highest version in it."""
+        """Return the highest version in the record."""
         return decode(body).newest
 
     def look(self, body: bytes) -> int:
-        """What is live in it, and what is dead."""
+        """Hash the record into `live`, or into `dead` if it is a tombstone; return 0."""
         stamp = hash_words(body, 0) or 1
         self.live, self.dead = (stamp, 0) if decode(body).parts else (0, stamp)
         return 0
 
     def merge(self, ours: bytes, theirs: bytes) -> bytes:
-        """Both; `ours` itself when nothing in `theirs` is newer."""
+        """Merge two encoded records; return `ours` itself if `theirs` has nothing newer."""
         if ours == theirs:
             return ours
         merged = encode(decode(ours).merged(decode(theirs)))
         return ours if merged == ours else theirs if merged == theirs else merged
 
     def prune(self, body: bytes, me: int, now_s: int, grace_s: int, before: int) -> bytes | None:
-        """The body, or None when nobody needs it any more.
+        """Return `body`, or None if the record has expired and its grace period is over.
 
-        What was to stay for ever and is removed, or replaced, need not be remembered when every
-        node knows that.
+        The tombstone of a removed or replaced permanent value can be dropped once every node has
+        it.
         """
         record = decode(body)
         if record.ends_ms == FOR_EVER and record.newest < before:

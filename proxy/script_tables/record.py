@@ -1,16 +1,18 @@
-"""What is kept under a key, a text or a number, in a form that nodes merge in any order.
+"""The record format of script tables: a text or number that nodes can merge in any order.
 
-A record is a list of parts, and a part is what one node has said or counted. A text counts if it is
-the newest part; a number is the sum of its parts, so nodes that count at once lose nothing. A part
-is changed by the node that has begun it alone, and runs out by itself. To set or to remove cuts off
-all parts that were begun before; what remains of a removed record lives as long as it would have.
+A record is a list of parts, each written by one node. A text value is that of the newest part. A
+number is the sum of all parts, so concurrent increments on different nodes are not lost. Only the
+node that created a part changes it, and each part expires on its own. Setting or removing a key
+sets a cutoff that invalidates all older parts. The tombstone of a removed record lives as long as
+the record would have.
 
-    0   u64  version of the cut, u16 node: parts up to there are void
-    10  u16  number of parts
-    12  u64  wall ms until which the cut has to be remembered
-    20       parts, in the order of their versions: u64 version that began it, u16 node ·
-             u16 bytes of its text, 65535 for a number · u32 how often it was changed ·
-             u64 wall ms at which it runs out · the text, or the number as i64
+Layout, by byte offset:
+
+- 0: u64 version and u16 node of the cutoff; parts up to the cutoff are invalid
+- 10: u16 number of parts
+- 12: u64 wall-clock ms until which the cutoff must be kept
+- 20: the parts in version order. Each has u64 creation version, u16 node, u16 text length (65535
+  for a number), u32 change count, u64 expiry in wall-clock ms, then the text or an i64.
 """
 
 from __future__ import annotations
@@ -23,7 +25,7 @@ from proxy.errors import CorruptRecord
 from proxy.limits.bounds import SCRIPT_NUMBER, SCRIPT_PARTS, SCRIPT_VALUE_BYTES
 
 Value = bytes | int
-Mark = tuple[int, int]  # a version and its node
+Mark = tuple[int, int]  # (version, node ID)
 
 FOR_EVER: Final = 0xFFFF_FFFF_FFFF_FFFF
 _HEAD: Final = Struct("<QHHQ")
@@ -34,7 +36,7 @@ _IS_NUMBER: Final = 0xFFFF
 
 
 class Part(NamedTuple):
-    """What one node has said."""
+    """One node's contribution to a script table record."""
 
     begun: Mark
     changes: int
@@ -43,17 +45,17 @@ class Part(NamedTuple):
 
     @property
     def is_number(self) -> bool:
-        """Whether it counts."""
+        """True if the value is an integer rather than a text."""
         return isinstance(self.value, int)
 
     @property
     def rank(self) -> tuple[int, int, bool, Value]:
-        """Of two states of one part, the higher one holds."""
+        """The sort key for merging two states of the same part: the higher one wins."""
         return self.changes, self.ends_ms, self.is_number, self.value
 
 
 class Record(NamedTuple):
-    """Everything under one key."""
+    """The replicated state of one key in a script table."""
 
     cut: Mark = (0, 0)
     until_ms: int = 0
@@ -61,16 +63,16 @@ class Record(NamedTuple):
 
     @property
     def newest(self) -> int:
-        """The highest version in it."""
+        """The highest version in the record."""
         return (self.parts[-1].begun if self.parts else self.cut)[0]
 
     @property
     def ends_ms(self) -> int:
-        """When nobody needs it any more."""
+        """The wall-clock time in ms at which all parts and the cutoff have expired."""
         return max((self.until_ms, *(part.ends_ms for part in self.parts)))
 
     def value(self, now_ms: int) -> Value | None:
-        """What it holds now; None: nothing."""
+        """Return the current text or sum, or None if the key has no value."""
         live = self.live(now_ms)
         if not live:
             return None
@@ -80,24 +82,24 @@ class Record(NamedTuple):
         return sum(part.value for part in live if isinstance(part.value, int))
 
     def live(self, now_ms: int) -> list[Part]:
-        """The parts that have not run out."""
+        """Return the parts that have not expired."""
         return [part for part in self.parts if part.ends_ms > now_ms]
 
     def set(self, value: Value, ends_ms: int, mark: Mark, now_ms: int) -> Record:
-        """The same key with a new value."""
+        """Return a record in which `value` replaces all earlier parts."""
         part = Part(mark, 1, ends_ms, value)
         return self.removed((mark[0], mark[1] - 1), now_ms)._replace(parts=(part,))
 
     def removed(self, mark: Mark, now_ms: int) -> Record:
-        """The same key without a value."""
+        """Return a tombstone that invalidates all parts up to `mark`."""
         until_ms = max((self.until_ms, *(part.ends_ms for part in self.live(now_ms))))
         return Record(mark, until_ms)
 
     def increased(self, by: int, ends_ms: int, mark: Mark, now_ms: int) -> Record:
-        """One count more; a number that is there keeps the end that it has."""
+        """Return the record incremented by `by`; an existing number keeps its expiry time."""
         live = self.live(now_ms)
         text = live[-1].value if live else 0
-        if isinstance(text, bytes):  # a program outside may have written a number so
+        if isinstance(text, bytes):  # an external program may have stored a number as text
             if not _WHOLE.fullmatch(text):
                 raise ValueError("the table has a text there, and no number")
             return self.set(_bounded(int(text) + by), live[-1].ends_ms, mark, now_ms)
@@ -110,13 +112,13 @@ class Record(NamedTuple):
             part = own._replace(changes=own.changes + 1, value=_whole(own.value) + by)
         _bounded(_whole(part.value))
         first = min(each.begun for each in (*live, part))
-        over = [each.begun for each in self.parts if each.begun < first]  # all of them ran out
+        over = [each.begun for each in self.parts if each.begun < first]  # these have all expired
         parts = {each.begun: each for each in self.parts if each.begun >= first}
         parts[part.begun] = part
         return Record(max((self.cut, *over)), self.until_ms, _in_order(parts))
 
     def merged(self, other: Record) -> Record:
-        """What the two make together."""
+        """Return the merge of this record with another node's copy."""
         cut = max(self.cut, other.cut)
         parts = {part.begun: part for part in self.parts if part.begun > cut}
         for part in other.parts:
@@ -144,7 +146,7 @@ def _in_order(parts: dict[Mark, Part]) -> tuple[Part, ...]:
 
 
 def encode(record: Record) -> bytes:
-    """A record as it is stored, and as it travels."""
+    """Serialize a record for storage and replication."""
     pieces = [_HEAD.pack(*record.cut, len(record.parts), record.until_ms)]
     for part in record.parts:
         value = part.value
@@ -155,7 +157,7 @@ def encode(record: Record) -> bytes:
 
 
 def decode(body: bytes) -> Record:
-    """What `encode` wrote; CorruptRecord for anything else."""
+    """Parse a serialized record; raise CorruptRecord if it is invalid."""
     if len(body) < _HEAD.size:
         raise CorruptRecord("a record of a table that is too short")
     cut_version, cut_node, count, until_ms = _HEAD.unpack_from(body)

@@ -1,4 +1,4 @@
-"""A table as policies and commands use it. One who finds a record changed meanwhile begins anew."""
+"""The script table API for policies and control commands. Writes retry on conflict."""
 
 from __future__ import annotations
 
@@ -18,11 +18,12 @@ from proxy.shm.script_records import ScriptRecords
 from proxy.sip.grammar import as_bytes
 from proxy.versions.hlc import HybridClock, milliseconds
 
-ATTEMPTS: Final = 64  # others may change a record so often while it is being changed
-ROOM: Final = 16  # records that may have to go before a large one fits
+ATTEMPTS: Final = 64  # retries when another process changes the record concurrently
+ROOM: Final = 16  # maximum evictions to make a large record fit
 SWEPT_AT_ONCE: Final = 64
-ASKED_AFTER_MS: Final = 600_000  # of what was to stay for ever and does not: who needs to know
-LONGEST_S: Final = 10**16  # of a life: its end is kept in 64 bits of milliseconds
+# delay before checking whether a permanent value's tombstone can be dropped
+ASKED_AFTER_MS: Final = 600_000
+LONGEST_S: Final = 10**16  # maximum TTL, so that the expiry fits in 64 bits of milliseconds
 CODEC: Final = ScriptCodec()
 _HASH_BYTES: Final = 16
 
@@ -31,16 +32,16 @@ Change = Callable[[Record, Mark], Record]
 
 
 class Writer(NamedTuple):
-    """One process that reads and writes tables."""
+    """The node ID, clocks and counters with which a process accesses script tables."""
 
     node: int
     clock: HybridClock
-    now_ms: Callable[[], int]  # of the wall
+    now_ms: Callable[[], int]  # wall clock
     counters: Counters
 
 
 class ScriptTable:
-    """The records under one name, for all workers and nodes."""
+    """A named key-value table for policies, shared by all workers and nodes."""
 
     def __init__(
         self,
@@ -57,28 +58,28 @@ class ScriptTable:
         self._writer = writer
 
     def used_by(self, before: Callable[[], object]) -> ScriptTable:
-        """The same for somebody who wants to be asked before a change."""
+        """Return a view of this table that calls `before` ahead of every write."""
         name = self._prefix[:-1].decode()
         return ScriptTable(name, self.records, self._seconds, self._writer, before)
 
     def get(self, key: Text, default: Value | None = None) -> Value | None:
-        """What is kept under a key: bytes, or a number."""
+        """Return the bytes or integer stored under `key`, or `default` if there is none."""
         value = read(self.records.read(self._name(key))).value(self._writer.now_ms())
         return default if value is None else value
 
     def look(self, key: Text) -> tuple[Value, int] | None:
-        """The same, with the wall ms at which it ends; None: nothing."""
+        """Return the value of `key` and its expiry in wall-clock ms, or None if absent."""
         record, now_ms = read(self.records.read(self._name(key))), self._writer.now_ms()
         value = record.value(now_ms)
         return None if value is None else (value, record.live(now_ms)[-1].ends_ms)
 
     def set(self, key: Text, value: Text | int, seconds: float | None = None) -> None:
-        """Keep a text or a number, with a life of its own if you say one."""
+        """Store a text or an integer; `seconds` overrides the table's default lifetime."""
         kept, ends_ms, now_ms = checked(value), self._end(seconds), self._writer.now_ms()
         self._change(key, lambda record, mark: record.set(kept, ends_ms, mark, now_ms))
 
     def setdefault(self, key: Text, value: Text | int, seconds: float | None = None) -> Value:
-        """What is there; if there is nothing, keep this, in one step for all workers."""
+        """Return the value of `key`, first storing `value` if absent; atomic across workers."""
         kept, ends_ms, now_ms = checked(value), self._end(seconds), self._writer.now_ms()
 
         def keep(record: Record, mark: Mark) -> Record:
@@ -89,7 +90,7 @@ class ScriptTable:
         return kept if found is None else found
 
     def increment(self, key: Text, by: int = 1) -> int:
-        """Count, and give the new number; the life of a number that is there goes on."""
+        """Add `by` to a counter and return the result. An existing counter keeps its expiry."""
         ends_ms, now_ms = self._end(None), self._writer.now_ms()
         done = self._change(
             key, lambda record, mark: record.increased(checked_number(by), ends_ms, mark, now_ms)
@@ -98,7 +99,7 @@ class ScriptTable:
         return value if isinstance(value, int) else by
 
     def remove(self, key: Text) -> bool:
-        """Forget a key; whether something was kept there."""
+        """Remove a key; return True if it had a value."""
         now_ms = self._writer.now_ms()
         found: list[Part] = []
 
@@ -110,14 +111,14 @@ class ScriptTable:
         return len(found) > 0
 
     def _end(self, seconds: float | None) -> int:
-        """When something ends that is written now."""
+        """Return the expiry time, in wall-clock ms, of a value written now."""
         life = self._seconds if seconds is None else seconds
         if not 0 <= life <= LONGEST_S:
             raise ValueError(f"nothing lives for {seconds} seconds")
         return self._writer.now_ms() + max(int(1_000 * life), 1) if life else FOR_EVER
 
     def _name(self, key: Text) -> bytes:
-        """The record of a key; a long one may come from the network, and is told by a hash."""
+        """Return the storage key: the table prefix plus `key`, shortened by a hash if too long."""
         if not isinstance(key, str | bytes):
             raise TypeError(f"a key of a table is a text, not {key!r}")
         name = as_bytes(key)
@@ -127,9 +128,9 @@ class ScriptTable:
         return self._prefix + name
 
     def _change(self, key: Text, change: Change) -> Record:
-        """Put what `change` makes of the record in its place, and give it.
+        """Replace the record of `key` with the result of `change`, and return the new record.
 
-        Where a lock is held for too long the change is lost, and counted.
+        On a lock timeout the update is lost and counted.
         """
         writer, name = self._writer, self._name(key)
         if self._before is not None:
@@ -152,7 +153,7 @@ class ScriptTable:
 
 
 def read(body: bytes | None) -> Record:
-    """A stored record; one that is damaged holds nothing."""
+    """Decode a stored record; return an empty record if it is missing or corrupt."""
     try:
         return Record() if body is None else decode(body)
     except CorruptRecord:
@@ -160,7 +161,7 @@ def read(body: bytes | None) -> Record:
 
 
 def checked(value: Text | int) -> Value:
-    """A value that a table can keep; TypeError and ValueError for others."""
+    """Return `value` as bytes or int for storage; raise TypeError or ValueError if invalid."""
     if isinstance(value, int):
         return checked_number(value)
     if not isinstance(value, str | bytes):
@@ -172,7 +173,7 @@ def checked(value: Text | int) -> Value:
 
 
 def checked_number(value: int) -> int:
-    """The same for a number."""
+    """Return `value` if it is an integer in range; raise TypeError or ValueError if not."""
     if not isinstance(value, int):
         raise TypeError(f"a table counts in whole numbers, not by {value!r}")
     if abs(value) > SCRIPT_NUMBER:
@@ -183,9 +184,9 @@ def checked_number(value: int) -> int:
 def commit(
     records: ScriptRecords, name: bytes, stamp: int, body: bytes | None, counters: Counters
 ) -> bool:
-    """Put a body in place of the one that `stamp` names (Table.commit).
+    """Write `body` if the record still has `stamp` (`Table.commit`); False on a conflict.
 
-    In a full table it takes the place of a neighbour that ends soonest, and that is counted.
+    If the table is full, evict the nearby record that expires soonest, and count the eviction.
     """
     if body is None:
         return records.commit(name, stamp, None, 0, 0)
@@ -200,13 +201,13 @@ def commit(
         except TableFull:
             counters.add(TABLES_FULL, 1)
             records.make_room(name)
-    return True  # it would have been the next to go
+    return True  # drop the new record, which would have been evicted next
 
 
 def sweep(
     records: ScriptRecords, horizon: tuple[int, int, int], now_ms: int, pause: Callable[[], object]
 ) -> None:
-    """Drop what nobody needs any more; `horizon` is that of ClusterPage."""
+    """Delete expired and corrupt records; `horizon` comes from `ClusterPage`."""
     me, grace_s, before = horizon
     for names in in_parts(partial(records.due, now_ms - 1_000 * grace_s), SWEPT_AT_ONCE):
         for name in names:

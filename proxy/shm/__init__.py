@@ -1,1 +1,1 @@
-"""Tables, inboxes and counters in memory that all processes share and no death corrupts."""
+"""Shared memory tables, inboxes and counters that stay consistent if a process crashes."""

@@ -1,4 +1,4 @@
-"""The table of answers adds no C members."""
+"""Cython declaration of `AnswerTable`, which adds no C members."""
 
 from proxy.shm.attach cimport FileTable
 

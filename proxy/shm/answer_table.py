@@ -1,4 +1,4 @@
-"""What the database has answered: question to answer, kept for as long as it may be believed."""
+"""Shared cache of database query results, each with an expiry time."""
 
 from __future__ import annotations
 
@@ -6,6 +6,6 @@ from proxy.shm.attach import FileTable
 
 
 class AnswerTable(FileTable):
-    """A table whose units are negative answers, and which expires in wall seconds."""
+    """Cache of database results. Units count negative results; expiry is in Unix seconds."""
 
     KIND = b"answers"

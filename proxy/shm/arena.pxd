@@ -1,4 +1,4 @@
-"""One mapped file: bounds-checked words and bytes, robust locks. See arena.pyi for what each does."""
+"""Cython declarations for a memory-mapped file; arena.pyi documents the methods."""
 
 from libc.stdint cimport int64_t, uint16_t, uint32_t, uint64_t
 

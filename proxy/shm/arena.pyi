@@ -1,6 +1,7 @@
-"""One mapped file or anonymous mapping, shared by all processes; the only way to its bytes.
+"""Access to a memory-mapped file or anonymous mapping that all processes share.
 
-Every access is bounds-checked and aligned, or ShmError. Word loads acquire, word stores release.
+An access that is out of bounds or misaligned raises ShmError. Word loads have acquire semantics and
+word stores have release semantics.
 """
 
 from typing import Final
@@ -11,13 +12,16 @@ OWNER_DIED: Final[int]
 BUSY: Final[int]
 
 def fold(data: bytes, seed: int) -> int:
-    """64-bit multiply-fold hash of bytes under a seed."""
+    """Return a seeded 64-bit multiply-fold hash of `data`."""
 
 def arm_crash(stores: int) -> int:
-    """SIGKILL this process before its n-th next shared store; 0 disarms. Returns the rest."""
+    """Make this process SIGKILL itself before its n-th next shared memory store (for tests).
+
+    0 disarms the crash. Return the number of stores that were left.
+    """
 
 class Arena:
-    """One mapping."""
+    """A shared memory mapping with bounds-checked access, atomics and robust locks."""
 
     size: int
     descriptor: int
@@ -26,27 +30,27 @@ class Arena:
 
     @staticmethod
     def create(path: str, size: int) -> Arena:
-        """Make a file of `size` allocated, zeroed bytes; ShmError when it exists or has no room."""
+        """Create and map a zero-filled file; raise ShmError if it exists or the disk is full."""
 
     @staticmethod
     def own(path: str) -> Arena:
-        """Map an existing file and hold it against any other owner; children inherit the hold."""
+        """Map an existing file under an exclusive file lock, which child processes inherit."""
 
     @staticmethod
     def join(path: str) -> Arena:
-        """Map a file that somebody else owns."""
+        """Map a file that another process owns, without locking it."""
 
     @staticmethod
     def peek(path: str) -> Arena:
-        """Map an unowned file so that changes stay in this process; ShmError when owned."""
+        """Map a file copy-on-write; raise ShmError if another process owns it."""
 
     @staticmethod
     def anonymous(size: int) -> Arena:
-        """Memory shared with children only."""
+        """Create an anonymous mapping that is shared only with child processes."""
 
     @staticmethod
     def inherit(descriptor: int, path: str) -> Arena:
-        """Map what another program has handed over, by a duplicate of its descriptor."""
+        """Map a file through a duplicate of a descriptor inherited from another program."""
 
     def u16(self, at: int) -> int: ...
     def u32(self, at: int) -> int: ...
@@ -55,56 +59,65 @@ class Arena:
     def put_u32(self, at: int, value: int) -> int: ...
     def put_u64(self, at: int, value: int) -> int: ...
     def add_u64(self, at: int, amount: int) -> int:
-        """Atomic addition, wrapping."""
+        """Atomically add `amount` to a 64-bit word, wrapping on overflow."""
 
     def count_u64(self, at: int, amount: int) -> int:
-        """Addition to a word that nobody but the caller changes, wrapping."""
+        """Add `amount` to a 64-bit word that only the caller writes, wrapping on overflow."""
 
     def swap_u32(self, at: int, expected: int, value: int) -> bool:
-        """Compare and swap; True when `expected` was there."""
+        """Compare and swap a 32-bit word; return True if it held `expected`."""
 
     def claim_u64(self, at: int, amount: int) -> int:
-        """Atomic addition; what was there before it."""
+        """Atomically add `amount` to a 64-bit word and return its previous value."""
 
     def swap_u64(self, at: int, expected: int, value: int) -> bool:
-        """Compare and swap, sequentially consistent; True when `expected` was there."""
+        """Compare and swap a 64-bit word (sequentially consistent); True if it held `expected`."""
 
     def sum_fresh(self, at: int, words: int, oldest: int, span: int) -> int:
-        """Of words of (u32 epoch, u32 count): the counts whose epoch is `oldest` or up to `span`
-        later, modulo 2**32, added up."""
+        """Sum the counts of the (u32 epoch, u32 count) words whose epoch is recent.
+
+        An epoch is recent if it is between `oldest` and `oldest + span`, modulo 2**32.
+        """
 
     def unchanged(self, at: int, value: int) -> bool:
-        """After copying: does the word still hold what it held before the copy?"""
+        """Return True if a 32-bit word still equals `value`; validates a lock-free copy."""
 
     def fence(self) -> int:
-        """Sequentially consistent fence."""
+        """Issue a sequentially consistent memory fence."""
 
     def put(self, at: int, data: bytes) -> int: ...
     def zero(self, at: int, length: int) -> int: ...
     def is_zero(self, at: int, length: int) -> bool: ...
     def next_written(self, at: int) -> int:
-        """Where the next byte is that was ever written, as far as the file system knows."""
+        """Return the offset of the next data at or after `at`, skipping file holes (SEEK_DATA)."""
 
     def copy(self, at: int, length: int) -> bytes: ...
     def equals(self, at: int, data: bytes) -> bool: ...
     def warm(self, at: int, length: int) -> int:
-        """Ask for the memory there, without waiting for it."""
+        """Prefetch a range of the mapping into the CPU cache."""
 
     def fold(self, at: int, length: int, seed: int) -> int:
-        """`fold` over bytes of the mapping."""
+        """Return the seeded 64-bit hash of a range of the mapping."""
 
     def make_lock(self, at: int) -> int:
-        """Initialise a robust process-shared mutex of LOCK_BYTES that nobody can be holding."""
+        """Initialise a robust process-shared mutex of LOCK_BYTES. It must not be in use."""
 
     def lock(self, at: int) -> bool:
-        """Take the lock; True when its holder died: repair, then adopt(). LockTimeout when busy."""
+        """Acquire a mutex; raise LockTimeout if it stays busy.
+
+        Return True if the previous holder died. The caller must then repair the data and call
+        `adopt`.
+        """
 
     def try_lock(self, at: int) -> int:
-        """LOCKED, OWNER_DIED (held: repair, then adopt) or BUSY, without waiting."""
+        """Try to acquire a mutex without waiting; return LOCKED, OWNER_DIED or BUSY.
+
+        With OWNER_DIED the lock is held, and the caller must repair the data and call `adopt`.
+        """
 
     def adopt(self, at: int) -> int:
-        """Declare what a dead holder left as repaired; the lock stays held."""
+        """Mark a mutex whose holder died as consistent after repair. The lock stays held."""
 
     def unlock(self, at: int) -> int: ...
     def close(self) -> None:
-        """Unmap; later accesses are ShmErrors."""
+        """Unmap the memory; any later access raises ShmError."""

@@ -1,8 +1,8 @@
 # cython: boundscheck=True
-"""One mapped file: bounds-checked words and bytes, robust process-shared locks.
+"""A memory-mapped file with bounds-checked access and robust process-shared locks.
 
-Every store into shared memory passes CRASHPOINT, so that a test can kill a process before its
-n-th store, whichever that is; bytes are stored in two halves with one such point between them.
+Every store to shared memory passes CRASHPOINT, so that a test can kill the process before its n-th
+store. A byte string is stored in two halves with a crash point between them.
 """
 
 cimport cython
@@ -223,7 +223,7 @@ cdef extern from *:
     int munmap(void *base, size_t size) noexcept
     int close_descriptor "close"(int descriptor) noexcept
 
-LOCK_BYTES = 48  # the rest of its cache line holds what the lock guards
+LOCK_BYTES = 48  # the rest of the cache line holds data guarded by the lock
 LOCKED, OWNER_DIED, BUSY = range(3)
 if SIZEOF_LOCK > 48:
     raise ImportError("pthread_mutex_t does not fit the 48 bytes that the files give it")

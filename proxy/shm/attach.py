@@ -1,14 +1,12 @@
-"""Making a table's file, and coming back to one: whatever state it is in, its sound records stay.
+"""Creation of table files, and their recovery after a stop or crash.
 
-Chains are the truth about which records exist. What is in no chain was not yet committed or already
-replaced, unless its bucket is damaged: then every sound record of that bucket counts.
+`FileTable.attach` always runs the full recovery, even after a clean shutdown. It checks the header,
+reinitialises the locks and the page table, verifies the checksum of every record, frees orphaned
+slots, and rebuilds the free lists and counts. 100,000 records take about 0.1 s.
 
-`attach` always does everything, after a clean end too: header, fresh locks, page table, every
-record by checksum through its chain, stray slots freed, lists and counts rebuilt; 100 000 records
-take about a tenth of a second. Chains say what exists. A record in no chain was uncommitted or
-replaced and is freed, unless its bucket was damaged: then every sound record of that bucket is
-linked again, because losing the link must not lose the phone. Damage costs the damaged records
-and no others.
+The hash chains define which records exist. A record in no chain was uncommitted or replaced, and is
+freed. If its bucket is damaged, every valid record of that bucket is relinked instead, so that a
+lost link does not lose a registration. Only corrupt records are lost.
 """
 
 from __future__ import annotations
@@ -33,7 +31,10 @@ _SMALLEST = 8 << 20
 
 
 class FileTable(Table):
-    """A table with its file: KIND is what it holds, BYTES what a record takes, all included."""
+    """A shared hash table backed by a file.
+
+    `KIND` identifies the contents, and `BYTES` is the space per record, including overhead.
+    """
 
     BYTES = 400
 
@@ -48,10 +49,10 @@ class FileTable(Table):
         boot_id: bytes = b"",
         created_at: int = 0,
     ) -> Self:
-        """A new, empty file with room for `capacity` records, all of it allocated.
+        """Create an empty, fully allocated table file for `capacity` records.
 
-        The smallest has pages for every size of record: with fewer, a table that is nearly empty
-        would have no room for the first large one.
+        Even the smallest file has pages for every size class. Otherwise a nearly empty table could
+        have no space for its first large record.
         """
         least = _SMALLEST // max(capacity, 1)
         geometry, size = layout.plan_table(capacity, max(bytes_per_record or cls.BYTES, least))
@@ -69,9 +70,9 @@ class FileTable(Table):
 
     @classmethod
     def attach(cls, path: str, *, boot_id: bytes = b"") -> Self:
-        """Come back to a file after a stop or a crash, and put it in order; its owner's alone.
+        """Open an existing table file exclusively and recover it after a stop or crash.
 
-        ShmError when it cannot be trusted.
+        Raise ShmError if the file cannot be trusted.
         """
         arena = Arena.own(path)
         header = layout.read(arena, cls.KIND, layout.TABLE_LAYOUT)
@@ -84,19 +85,19 @@ class FileTable(Table):
 
     @classmethod
     def over(cls, arena: Arena) -> Self:
-        """The table in a mapping that others use; nothing in it changes."""
+        """Return a table over a mapping that other processes are using, without changing it."""
         return open_table(cls, arena, layout.read(arena, cls.KIND, layout.TABLE_LAYOUT))
 
 
 def open_table(kind: type[TableType], arena: Arena, header: layout.Header) -> TableType:
-    """A table object over a mapping whose header has been read; changes nothing."""
+    """Check the geometry in `header` and return a table over the unchanged mapping."""
     planned, size = layout.plan_table(header.geometry[0], header.geometry[9])
     layout.refuse_if(arena, planned != header.geometry or size != arena.size)
     return kind(arena, header.geometry, header.seed)
 
 
 def make_locks(table: Table) -> int:
-    """Initialise every lock; nobody else may have the file open."""
+    """Initialise all locks of a table. No other process may have the file open."""
     for stripe in range(table.stripe_mask + 1):
         table.arena.make_lock(table.stripes_at + stripe * _LINE)
     for size_class in range(_CLASSES):
@@ -106,7 +107,7 @@ def make_locks(table: Table) -> int:
 
 
 def load(table: Table) -> layout.Loaded:
-    """Verify every record, mend chains, rebuild free lists and counts."""
+    """Verify every record, repair the chains, and rebuild the free lists and counts."""
     kept = bytearray((table.arena.size >> 5) + 1)
     damaged = bytearray(table.bucket_mask + 1)
     make_locks(table)
@@ -115,7 +116,7 @@ def load(table: Table) -> layout.Loaded:
     freed, adopted = _settle_slots(table, kept, damaged)
     for page in range(table.slabs.page_count):
         if table.slabs.page_class(page) >= 0:
-            table.slabs.release(page)  # the lists are made anew
+            table.slabs.release(page)  # the free lists are rebuilt below
     for size_class in range(_CLASSES):
         for free_list in range(_LISTS):
             table.slabs.rebuild(size_class, free_list)
@@ -127,7 +128,7 @@ def load(table: Table) -> layout.Loaded:
 
 
 def _clear_pages(table: Table) -> int:
-    """A page that nobody owns must be zero, because a zero slot is a free one."""
+    """Zero all unassigned pages, because a zeroed slot counts as free."""
     slabs = table.slabs
     for page in _unowned_written(table):
         at = slabs.pages_at + page * _PAGE
@@ -141,9 +142,9 @@ def _clear_pages(table: Table) -> int:
 
 
 def _unowned_written(table: Table) -> list[int]:
-    """The pages of nobody that are not surely zero, all found before the first is read.
+    """List the unassigned pages that may contain data, without reading any page.
 
-    Whoever reads what was never written has the system find memory for it, and for its neighbours.
+    Reading a file hole would make the kernel allocate memory for it and for the pages around it.
     """
     slabs = table.slabs
     found = []
@@ -158,7 +159,10 @@ def _unowned_written(table: Table) -> list[int]:
 
 
 def _keep_reachable(table: Table, kept: bytearray, damaged: bytearray) -> int:
-    """Mark the slots of all chains, cutting the damage and noting 1 more than was cut."""
+    """Repair all chains and mark their slots in `kept`; return the number of dropped records.
+
+    For each damaged bucket, `damaged` is set to 1 plus the number of records dropped from it.
+    """
     dropped = 0
     for bucket in range(table.bucket_mask + 1):
         link_at = table.bucket_at(bucket)
@@ -176,7 +180,10 @@ def _keep_reachable(table: Table, kept: bytearray, damaged: bytearray) -> int:
 
 
 def _settle_slots(table: Table, kept: bytearray, damaged: bytearray) -> tuple[int, int]:
-    """Free what is in no chain, after taking back the sound records of damaged buckets."""
+    """Relink the valid records of damaged buckets and free all other unlinked slots.
+
+    Return the number of freed slots and of recovered records.
+    """
     slabs = table.slabs
     freed = 0
     adopted = 0
@@ -191,7 +198,7 @@ def _settle_slots(table: Table, kept: bytearray, damaged: bytearray) -> tuple[in
             if table.arena.u32(at + _STATE) != _FREE and not kept[at >> 5]:
                 bucket = table.arena.u32(at + _HASH) & table.bucket_mask
                 if damaged[bucket] and _relink(table, at, bucket):
-                    if damaged[bucket] > 1:  # it makes up for a loss of its own bucket only
+                    if damaged[bucket] > 1:  # offsets only a loss in the same bucket
                         damaged[bucket] -= 1
                         adopted += 1
                 else:
@@ -202,7 +209,7 @@ def _settle_slots(table: Table, kept: bytearray, damaged: bytearray) -> tuple[in
 
 
 def _relink(table: Table, slot_at: int, bucket: int) -> bool:
-    """Put a stray record back into its damaged chain unless its key is there already."""
+    """Relink a valid orphaned record unless its key is in the chain; True if relinked."""
     if not table.sound(slot_at, bucket):
         return False
     key = table.key_at(slot_at)

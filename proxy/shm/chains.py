@@ -1,6 +1,6 @@
-"""The chains of a table: finding, judging and mending what its buckets link.
+"""Lookup, validation and repair of the hash chains in a shared table.
 
-A stripe is every 1024th bucket under one robust lock, with an epoch and counts beside it.
+A stripe consists of every 1024th bucket. It has one robust lock, an epoch and counts.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from proxy.shm.arena import Arena, fold
 from proxy.shm.changes import ChangeRing
 from proxy.shm.slabs import Slabs
 
-_LOW = 0xFFFFFFFF  # a literal as large would be a Python number when compiled
+_LOW = 0xFFFFFFFF  # Cython would compile a literal this large to a Python int
 _LIVE = layout.LIVE
 _MAX_CHAIN = layout.MAX_CHAIN
 _GENERATION = layout.GENERATION
@@ -24,18 +24,18 @@ _UNITS = layout.UNITS
 _KEY_LENGTH = layout.KEY_LENGTH
 _HEADER = layout.SLOT_HEADER
 _LINE = layout.LINE
-# A stripe's line: its lock, then these.
+# Offsets in a stripe's cache line, after its lock.
 _EPOCH = layout.BESIDE_LOCK
 _COUNT = layout.BESIDE_LOCK + 4
 _UNITS_SUM = layout.BESIDE_LOCK + 8
-# The header's words of a table; the page hint comes first.
+# Offsets of the table's words in the file header, after the page hint.
 _RECORDS_AT = layout.OWN_WORDS + 8
 _REPAIRS_AT = layout.OWN_WORDS + 16
-_BROKEN = 1  # no slot begins there
+_BROKEN = 1  # sentinel: never a valid slot offset
 
 
 class Chains:
-    """Buckets, stripes and slots of one table; lock-free where not said otherwise."""
+    """The buckets, stripes and slots of a shared hash table. Lock-free unless stated."""
 
     def __init__(self, arena: Arena, geometry: tuple[int, ...], seed: int) -> None:
         (self.capacity, buckets, stripes, pages, stripes_at, lists_at, table_at, buckets_at) = (
@@ -55,38 +55,38 @@ class Chains:
         self._steps = 0
 
     def note_changes(self, ring: ChangeRing, table_id: int) -> None:
-        """From now on every commit is noted in `ring`; `changed_at` is where the last one was."""
+        """Log every future commit in `ring`; `changed_at` holds the position of the last one."""
         self.changes = ring
         self.table_id = table_id
 
     def hash_of(self, key: bytes) -> int:
-        """The keyed 32-bit hash that chooses stripe and bucket."""
+        """Return the keyed 32-bit hash that selects a key's stripe and bucket."""
         return fold(key, self.seed) & _LOW
 
     def stripe_at(self, hash32: int) -> int:
-        """Where the lock line of a hash's stripe lies."""
+        """Return the offset of the lock of the stripe for a hash."""
         return self.stripes_at + (hash32 & self.stripe_mask) * _LINE
 
     def bucket_at(self, hash32: int) -> int:
-        """Where the head of a hash's bucket lies."""
+        """Return the offset of the bucket head for a hash."""
         return self.buckets_at + (hash32 & self.bucket_mask) * 4
 
     def acquire(self, stripe: int) -> int:
-        """Take a stripe's lock, repairing what a dead holder left. LockTimeout when it is busy."""
+        """Lock a stripe, repairing it if the previous holder died. May raise LockTimeout."""
         at = self.stripes_at + stripe * _LINE
         if self.arena.lock(at):
             self.take_over(stripe)
         return 0
 
     def take_over(self, stripe: int) -> int:
-        """Repair the stripe whose lock was got from a dead holder."""
+        """Repair a stripe whose lock holder died, and mark the lock as consistent."""
         self.repair(stripe)
         self.arena.adopt(self.stripes_at + stripe * _LINE)
         self.arena.add_u64(_REPAIRS_AT, 1)
         return 0
 
     def _find(self, key: bytes, hash32: int) -> int:
-        """The slot of a key, 0 when absent, _BROKEN when the chain cannot be followed."""
+        """Return the slot offset of a key, 0 if absent, or `_BROKEN` if the chain is corrupt."""
         link_at = self.bucket_at(hash32)
         key_length = len(key)
         steps = 0
@@ -121,15 +121,15 @@ class Chains:
         return stamp << 32 | at >> 5
 
     def key_at(self, at: int) -> bytes:
-        """The key of the record in a slot."""
+        """Return the key of the record in the slot at offset `at`."""
         return self.arena.copy(at + _HEADER, self.arena.u32(at + _KEY_LENGTH))
 
     def checksum(self, at: int, length: int) -> int:
-        """The checksum of the record at `at`, whose key and payload have that length."""
+        """Compute the checksum of the record at `at`; `length` covers key and payload."""
         return self.arena.fold(at + _HASH, _HEADER - _HASH + length, self.seed) & _LOW
 
     def sound(self, at: int, bucket: int) -> bool:
-        """Does a whole record of that bucket stand at `at`?"""
+        """Return True if the slot at `at` holds an intact, live record of `bucket`."""
         size = self.slabs.slot_size(at)
         if size == 0 or self.arena.u32(at + _STATE) != _LIVE:
             return False
@@ -142,14 +142,14 @@ class Chains:
         return self.arena.u32(at + _CHECKSUM) == self.checksum(at, key_length + length)
 
     def repair(self, stripe: int) -> int:
-        """Cut what cannot be trusted out of a stripe's chains and count it anew; lock held."""
+        """Unlink corrupt records from a stripe and recount it. The lock must be held."""
         stripe_at = self.stripes_at + stripe * _LINE
         records = 0
         units = 0
         self.arena.put_u32(stripe_at + _EPOCH, (self.arena.u32(stripe_at + _EPOCH) + 1) & _LOW)
         for bucket in range(stripe, self.bucket_mask + 1, self.stripe_mask + 1):
             if self.arena.u32(self.bucket_at(bucket)) == 0:
-                continue  # as most are in a table that is nearly empty
+                continue  # most buckets of a sparse table are empty
             self.mend_chain(bucket)
             at = self.slabs.follow(self.bucket_at(bucket))
             while at != 0:
@@ -158,12 +158,12 @@ class Chains:
                 at = self.slabs.follow(at + _NEXT)
         self.arena.put_u32(stripe_at + _COUNT, records)
         self.arena.put_u64(stripe_at + _UNITS_SUM, units)
-        if self.changes is not None:  # records are gone, or a dead writer has noted nothing
+        if self.changes is not None:  # records were dropped, or a crashed writer logged nothing
             self.changes.note_stripe(self.table_id, stripe)
         return 0
 
     def mend_chain(self, bucket: int) -> int:
-        """Unlink every record that is not sound, and what lies behind a broken link; how many."""
+        """Unlink corrupt records and everything after a broken link; return the number dropped."""
         link_at = self.bucket_at(bucket)
         steps = 0
         dropped = 0
@@ -183,7 +183,7 @@ class Chains:
         return dropped
 
     def recount(self) -> int:
-        """Correct the quick counter from the stripes' exact ones."""
+        """Reset the table's approximate record count from the exact per-stripe counts."""
         self.arena.put_u64(_RECORDS_AT, self._sum_counts())
         return 0
 

@@ -1,4 +1,4 @@
-"""One reader's way along the change ring."""
+"""A cursor for reading the change ring, the shared log of committed table writes."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import cython
 
 from proxy.shm.changes import OVERRUN, PASSED, STRIPE, WAITING, ChangeRing, units_of
 
-PATIENCE_MS = 20  # how long a claimed note may be unpublished: a writer that is not running
+PATIENCE_MS = 20  # wait for a stalled writer to publish a reserved entry
 _OVERRUN = OVERRUN
 _PASSED = PASSED
 _STRIPE = STRIPE
@@ -17,14 +17,14 @@ _PATIENCE_MS = PATIENCE_MS
 @cython.freelist(256)
 @cython.cclass
 class Change:
-    """A record that was committed; with `stripe` >= 0 and no key, any record of that stripe."""
+    """A committed change to one record or, if `stripe` >= 0, to any record of that stripe."""
 
     __slots__ = ("ends", "key", "stripe", "table")
 
     table: int
     key: bytes
     stripe: int
-    ends: int  # the position behind the note
+    ends: int  # ring position after this entry
 
     def __eq__(self, other: object) -> bool:
         if not isinstance(other, Change):
@@ -38,7 +38,7 @@ class Change:
 
 
 def change_of(table: int, key: bytes, stripe: int = -1, ends: int = 0) -> Change:
-    """A change, made without a constructor: there is one for every REGISTER."""
+    """Create a `Change` without a constructor call, for speed: every REGISTER needs one."""
     change = Change.__new__(Change)
     change.table = table
     change.key = key
@@ -48,7 +48,7 @@ def change_of(table: int, key: bytes, stripe: int = -1, ends: int = 0) -> Change
 
 
 class ChangeReader:
-    """A cursor that notices when notes were lost: then `overrun` is set until resume()."""
+    """A cursor in the change ring. If entries are lost, `overrun` is set until `resume`."""
 
     def __init__(self, ring: ChangeRing) -> None:
         self.ring = ring
@@ -58,14 +58,14 @@ class ChangeReader:
         self._waits_since = -1
 
     def resume(self) -> None:
-        """Go on at the head. Call it before comparing everything, so that nothing is missed."""
+        """Skip to the head of the ring. Call this before a full resync so no change is missed."""
         self._lost = self.ring.lost
         self.position = self.ring.head
         self.overrun = False
         self._waits_since = -1
 
     def take(self, limit: int, now_ms: int) -> list[Change]:
-        """The next notes, at most `limit`; fewer when there are no more, or on an overrun."""
+        """Return up to `limit` changes; fewer at the end of the ring or on an overrun."""
         found: list[Change] = []
         ring = self.ring
         while len(found) < limit:
@@ -80,9 +80,10 @@ class ChangeReader:
         return found
 
     def advance(self, now_ms: int) -> int:
-        """The next note, left in the ring's `table` and `key`: READ or STRIPE; WAITING: none.
+        """Read the next entry into the ring's `table` and `key` attributes.
 
-        OVERRUN: notes were lost, on this way or another.
+        Return READ or STRIPE for an entry, WAITING if there is none, or OVERRUN if entries were
+        lost.
         """
         ring = self.ring
         if ring.lost != self._lost:
@@ -94,7 +95,7 @@ class ChangeReader:
             elif state == _WAITING:
                 if self.position == ring.head or not self._lost_patience(now_ms):
                     return _WAITING
-                ring.skip(self.position)  # and read it again: it is passed, or published
+                ring.skip(self.position)  # on the next read it is either skipped or published
             else:
                 self.position = ring.following
                 self._waits_since = -1
@@ -103,7 +104,7 @@ class ChangeReader:
         return _OVERRUN
 
     def pass_own(self, key: bytes, ends: int) -> bool:
-        """Go past a note of our own, if it is the next one."""
+        """Skip an entry that this process wrote, if it is the next one; True if skipped."""
         if self.position + units_of(key) != ends:
             return False
         self.position = ends

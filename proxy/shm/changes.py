@@ -1,36 +1,33 @@
-"""The change ring (R10): which record of which table was committed, in shared memory.
+"""The change ring (R10): a shared memory log of the table and key of every commit.
 
-Writers append a note inside the commit, without a lock and without waiting for readers. Each reader
-has a cursor of its own, fetches the records that notes name, and finds out when notes were lost:
-then it compares everything. A note names a key and never a value.
+A writer appends an entry during its commit (about 50 ns), without a lock and without waiting for
+readers. An entry holds a key, never a value. Each reader has its own cursor and fetches the records
+that the entries name. A reader that has lost entries must do a full resync.
 
-A writer claims units of the ring, fills them and publishes the first. What was claimed and not
-published within a reader's patience is marked as skipped; its writer, if it lives, then finds that
-publishing fails and appends anew. If it died, it held its stripe, and who takes over the stripe's
-lock notes the whole stripe. So no commit goes without a note that every reader will come across.
+Layout, by byte offset:
 
-What was committed, for who writes it down or sends it on: each commit leaves a note of table and
-key, about 50 ns.
+- 4096: u64 head
+- 4160: u64 number of changes that could not be logged
+- 4224: four readers of 64 bytes each: u32 sleeping flag, and at 8 u64 done position
+- 8192: units of 64 bytes
 
-    4096 u64 head | 4160 u64 notes that could not be made | 4224 four readers, 64 B each: u32
-            sleeps · 8 u64 done | 8192 units of 64 B
-    unit: u64 position << 2 + state (1 a note begins, 2 it goes on, 3 given up) · u32 check · u16
-            table · u16 key length · 48 of the key
-          a unit that goes on: u64 position << 2 + 2 · 56 of the key.  Key length 0xFFFF: the key
-            is the number of a stripe
+The first unit of an entry has u64 (position << 2) + state, u32 checksum, u16 table, u16 key length
+and 48 bytes of the key. The states are 1 (published), 2 (continuation) and 3 (skipped). A
+continuation unit has the same first word and 56 more bytes of the key. Key length 0xFFFF means that
+the key is a stripe number.
 
-A writer adds its units to the head, fills them, and makes the first one a note by a compare-and-
-swap. Positions never wrap; a unit's place is its position modulo the number of units. Nobody
-waits for readers: a reader whose unit bears another position, or whose check fails, has been
-overtaken and compares everything.
+A writer reserves units by advancing the head, fills them, and publishes the first one with a
+compare-and-swap. Positions never wrap; a unit's index is its position modulo the number of units. A
+reader that finds a later position or a wrong checksum has been overrun.
 
-A unit that was claimed and is not filled for 20 ms is given up by the reader (state 3, by
-compare-and-swap). If its writer was only stopped, its own swap fails and it appends anew. If it
-died, it held its stripe's lock: who takes that over notes the whole stripe. So a kill at any
-instruction loses no change: `tests/shm/test_changes.py` tries each. One that was stopped for a
-whole round of the ring makes every reader compare everything.
+A reader marks a reserved unit as skipped (by compare-and-swap) if it is not published within 20 ms.
+If the writer was only stalled, its own swap fails and it appends the entry again. If it died, it
+held the stripe lock, and the next holder logs the whole stripe. So a kill at any instruction loses
+no change; `tests/shm/test_changes.py` tries every crash point. A writer that stalls for a whole lap
+of the ring forces all readers to resync.
 
-Readers say how far they are *done*: the storage process, up to where the database has it.
+Each reader publishes a *done* position. The storage process sets it to what the database has
+stored.
 """
 
 from __future__ import annotations
@@ -39,22 +36,22 @@ from proxy.errors import ShmError
 from proxy.shm import layout
 from proxy.shm.arena import Arena, fold
 
-_LOW = 0xFFFFFFFF  # a literal as large would be a Python number when compiled
+_LOW = 0xFFFFFFFF  # Cython would compile a literal this large to a Python int
 KIND = b"changes"
 LAYOUT = (
     "head | lost | readers: sleeping done | units of 64: "
     "u64 position << 2 + state, u32 check, u16 table, u16 key length, 48 of the key, or "
     "u64 position << 2 + state, 56 of the key"
 )
-WHOLE_STRIPE = 0xFFFF  # in place of a key's length: the key is the number of a stripe
+WHOLE_STRIPE = 0xFFFF  # special key length: the key is a stripe number
 LONGEST_KEY = 1_000
 READERS = 4
-# What a reader finds at a position.
-WAITING = 0  # nothing yet
-READ = 1  # a key
-STRIPE = 2  # the number of a stripe: any of its records may have changed
-PASSED = 3  # nothing to know
-OVERRUN = 4  # what stood here has been overwritten
+# Results of `ChangeRing.read`.
+WAITING = 0  # no entry yet
+READ = 1  # the key of a changed record
+STRIPE = 2  # a stripe number: any of its records may have changed
+PASSED = 3  # a skipped or continuation unit
+OVERRUN = 4  # the entry has been overwritten
 
 _HEAD_AT = layout.HEADER_BYTES
 _LOST_AT = _HEAD_AT + layout.LINE
@@ -81,35 +78,35 @@ _STRIPE = STRIPE
 _PASSED = PASSED
 _OVERRUN = OVERRUN
 _ATTEMPTS = 8
-_STATES = 2  # bits
+_STATES = 2
 
 
 class ChangeRing:
-    """Notes at positions that count units and never wrap, taken modulo the ring's length."""
+    """A lock-free ring that logs committed changes. Positions count units and never wrap."""
 
     def __init__(self, arena: Arena) -> None:
         self.arena = arena
-        self.table = 0  # what read() has found
+        self.table = 0  # result of the last `read`
         self.key = b""
         self.following = 0
-        self.noted = 0  # behind what this process has noted last
-        self._seen = 0  # the head when it was last looked at: the line that all writers write to
+        self.noted = 0  # position after this process's last entry
+        self._seen = 0  # cached head, to avoid reading a contended cache line
         self.units = (arena.size - _UNITS_AT) // _UNIT
 
     @staticmethod
     def create(path: str | None = None, units: int = 65_536) -> ChangeRing:
-        """An empty ring of `units`, a power of two; without a path it lives in the family."""
+        """Create an empty ring of `units` (a power of two); anonymous if `path` is None."""
         if units < 64 or units & (units - 1):
             raise ShmError(f"a change ring of {units} units is not possible: a power of two >= 64")
         total = _UNITS_AT + units * _UNIT
         arena = layout.allocate(path, total)
-        arena.put_u64(_HEAD_AT, units)  # so that a unit never written to is behind every position
+        arena.put_u64(_HEAD_AT, units)  # puts never-written units before every position
         layout.write(arena, KIND, LAYOUT, (units,))
         return ChangeRing(arena)
 
     @staticmethod
     def over(arena: Arena) -> ChangeRing:
-        """The ring in a mapping that others use; nothing in it changes."""
+        """Return the change ring in an existing mapping, without modifying it."""
         header = layout.read(arena, KIND, LAYOUT)
         layout.refuse_if(arena, _UNITS_AT + header.geometry[0] * _UNIT != arena.size)
         return ChangeRing(arena)
@@ -117,11 +114,11 @@ class ChangeRing:
     # -- writers ---------------------------------------------------------------------------------
 
     def note(self, table: int, key: bytes) -> int:
-        """Tell readers that the record of `key` has changed; the position behind the note."""
+        """Log that the record of `key` changed; return the position after the entry."""
         return self._append(table, len(key), key)
 
     def note_stripe(self, table: int, stripe: int) -> int:
-        """Tell readers that any record of a stripe may have changed."""
+        """Log that any record of a stripe may have changed; return the position after the entry."""
         return self._append(table, _WHOLE_STRIPE, stripe.to_bytes(4, "little"))
 
     def _append(self, table: int, length: int, key: bytes) -> int:
@@ -142,11 +139,11 @@ class ChangeRing:
                 self._put_long(position, key)
             if held >> _STATES < position and self.arena.swap_u64(
                 at, held, position << _STATES | _PUBLISHED
-            ):  # here the note begins to exist
+            ):  # commit point
                 self.noted = position + units
                 return position + units
             if self.arena.u64(_HEAD_AT) > position + self.units:
-                break  # it stood still for a whole round, and may have written over others' notes
+                break  # stalled for a whole lap; may have overwritten other entries
         return self._lose()
 
     def _put_long(self, position: int, key: bytes) -> int:
@@ -161,7 +158,7 @@ class ChangeRing:
         return 0
 
     def _lose(self) -> int:
-        """A change that cannot be noted makes every reader compare everything."""
+        """Count a change that could not be logged, which forces every reader to resync."""
         self.arena.add_u64(_LOST_AT, 1)
         self.noted = self.arena.claim_u64(_HEAD_AT, 1) + 1
         return self.noted
@@ -170,18 +167,19 @@ class ChangeRing:
 
     @property
     def head(self) -> int:
-        """Where the next note will begin: a reader that wants only what comes starts here."""
+        """The position of the next entry. A reader that wants only new changes starts here."""
         return self.arena.u64(_HEAD_AT)
 
     @property
     def lost(self) -> int:
-        """How many changes could not be noted."""
+        """The number of changes that could not be logged."""
         return self.arena.u64(_LOST_AT)
 
     def read(self, position: int) -> int:
-        """What stands at `position`: READ and STRIPE leave `table`, `key` and `following`.
+        """Read the entry at `position`; return WAITING, READ, STRIPE, PASSED or OVERRUN.
 
-        The key of a STRIPE is its number. PASSED leaves the next position in `following`.
+        READ and STRIPE set `table`, `key` and `following`. For STRIPE, the key is the stripe
+        number. PASSED sets only `following`.
         """
         if position >= self._seen:
             self._seen = self.arena.u64(_HEAD_AT)
@@ -208,7 +206,10 @@ class ChangeRing:
         return _STRIPE if length == _WHOLE_STRIPE else _READ
 
     def skip(self, position: int) -> bool:
-        """Give up what was claimed at `position` and not published; its writer will append anew."""
+        """Mark a reserved but unpublished entry as skipped; return True on success.
+
+        If its writer is still alive, it appends the entry again.
+        """
         at = self._at(position)
         held = self.arena.u64(at)
         if held >> _STATES >= position:
@@ -230,10 +231,10 @@ class ChangeRing:
     def _check(self, position: int, table: int, length: int, key: bytes) -> int:
         return fold(key, position << 32 | table << 16 | length) & _LOW
 
-    # -- who is told -----------------------------------------------------------------------------
+    # -- reader wake-up and progress -------------------------------------------------------------
 
     def announce_sleep(self, reader: int, cursor: int) -> bool:
-        """Ask writers for a wake-up; False when there is something to read instead."""
+        """Ask writers to wake this reader; return False if there are entries to read instead."""
         at = self._reader_at(reader)
         self.arena.put_u32(at, 1)
         self.arena.fence()
@@ -243,22 +244,22 @@ class ChangeRing:
         return False
 
     def awake(self, reader: int) -> int:
-        """No more wake-ups, please."""
+        """Cancel a reader's request to be woken."""
         self.arena.put_u32(self._reader_at(reader), 0)
         return 0
 
     def sleeps(self, reader: int) -> bool:
-        """Whether a reader has asked to be woken; asked by writers after their notes."""
+        """Return True if a reader has asked to be woken. Writers check this after appending."""
         self.arena.fence()
         return self.arena.u32(self._reader_at(reader)) != 0
 
     def set_done(self, reader: int, position: int) -> int:
-        """A reader says that everything before `position` is done with: durable, or sent."""
+        """Record that a reader has stored or sent all changes before `position`."""
         self.arena.put_u64(self._reader_at(reader) + _DONE, position)
         return 0
 
     def done(self, reader: int) -> int:
-        """How far a reader has come."""
+        """Return the position up to which a reader has processed the changes."""
         return self.arena.u64(self._reader_at(reader) + _DONE)
 
     def _reader_at(self, reader: int) -> int:
@@ -268,6 +269,6 @@ class ChangeRing:
 
 
 def units_of(key: bytes) -> int:
-    """How many units the note of a key takes."""
+    """Return the number of ring units that an entry for `key` occupies."""
     size = len(key)
     return 1 if size <= _FIRST else 1 + (size - _FIRST + _MORE - 1) // _MORE

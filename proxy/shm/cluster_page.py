@@ -1,18 +1,19 @@
-"""What the clusterer says to the other processes of its node: for whom it acts, and what is old.
+"""Cluster state that the clusterer publishes to the other processes of its node.
 
-Each fact is one word, so a reader sees the old one or the new one, and whoever dies between two
-stores leaves two facts that were each true. A tag's word is its epoch and, in the top bit, whether
-this node acts. When the clusterer dies its last words go on to hold.
+The file `cluster.state` holds the sharing tag states, the sync status and the tombstone horizon.
+Only the clusterer writes it. Each value is one word that is valid on its own, so neither a
+concurrent read nor a crash exposes a partial update. The values stay in effect if the clusterer
+dies.
 
-    4096 u64 start of the clusterer · u64 tombstones below this version can go · u64 all nodes
-            have what is below this version
-         u64 grace s · u64 changes of tags | 4160 8 clusters: u64 number, bit 32 = synced | 4224
-            64 tags: u64 epoch, bit 63 = active
+Layout, by byte offset:
 
-`cluster.state` is written by the clusterer alone, a word at a time. No two words need to be read
-together, so nobody can see or leave half a fact. The supervisor makes it anew, with every tag in
-backup. A clusterer that is replaced finds there what it had told, and goes on under the same
-epochs, unless the address of a tag has left meanwhile.
+- 4096: five u64: the clusterer's incarnation, the version below which tombstones can be dropped,
+  the version below which all nodes have everything, grace seconds, tag change count
+- 4160: 8 clusters, u64 each: cluster ID, with bit 32 set if synced
+- 4224: 64 tags, u64 each: epoch, with bit 63 set if this node is active
+
+The supervisor creates a new file with every tag in backup state. A restarted clusterer resumes with
+the same epochs, unless a tag's virtual IP has moved away in the meantime.
 """
 
 from __future__ import annotations
@@ -40,13 +41,13 @@ _TAGS_AT = _CLUSTERS_AT + layout.LINE
 _SIZE = _TAGS_AT + 8 * CLUSTER_TAGS
 _CLUSTERS = CLUSTERS
 _TAGS = CLUSTER_TAGS
-_SYNCED = 1 << 32  # compiled, a literal of more than 31 bits would be a Python number
+_SYNCED = 1 << 32  # Cython would compile a literal over 31 bits to a Python int
 _ACTIVE = 1 << 63
 _EPOCH = _ACTIVE - 1
 
 
 class ClusterPage:
-    """The supervisor makes it, the clusterer writes it, everybody reads it."""
+    """Shared cluster state: created by the supervisor, written by the clusterer, read by all."""
 
     def __init__(
         self, arena: Arena, node: int, tags: Sequence[str], clusters: Sequence[int]
@@ -67,7 +68,7 @@ class ClusterPage:
         clusters: Sequence[int] = (1,),
         grace_s: int = 0,
     ) -> ClusterPage:
-        """All tags in backup, no cluster synced, nothing old yet."""
+        """Create the page with all tags in backup state, no cluster synced and a zero horizon."""
         arena = layout.allocate(path, _SIZE)
         layout.write(arena, KIND, LAYOUT, (_TAGS, _CLUSTERS))
         page = ClusterPage(arena, node, tags, clusters)
@@ -78,24 +79,24 @@ class ClusterPage:
     def over(
         arena: Arena, node: int, tags: Sequence[str] = (), clusters: Sequence[int] = (1,)
     ) -> ClusterPage:
-        """The page in a mapping that others use; nothing in it changes."""
+        """Return the cluster page in an existing mapping, without modifying it."""
         header = layout.read(arena, KIND, LAYOUT)
         layout.refuse_if(arena, header.geometry[:2] != (_TAGS, _CLUSTERS) or arena.size != _SIZE)
         return ClusterPage(arena, node, tags, clusters)
 
-    # -- who acts ----------------------------------------------------------------------------------
+    # -- sharing tags ------------------------------------------------------------------------------
 
     def acts(self, tag: bytes) -> bool:
-        """Whether this node is active for a tag; never for one that is not configured here."""
+        """Return True if a sharing tag is configured on this node and active here."""
         at = self.places.get(tag)
         if at is None:
             return False
         return self.arena.u64(at) & _ACTIVE != 0
 
     def acts_for(self, tag: bytes, owner: int) -> bool:
-        """Whether this node acts for what has a tag, or, without one, was made by node `owner`.
+        """Return True if this node is responsible for a record with this tag and owner node.
 
-        A tag that is not configured here is none: what has it is still somebody's.
+        If the tag is empty or not configured on this node, the owner node is responsible.
         """
         at = self.places.get(tag)
         if at is None:
@@ -103,16 +104,16 @@ class ClusterPage:
         return self.arena.u64(at) & _ACTIVE != 0
 
     def has_tag(self, tag: bytes) -> bool:
-        """Whether a sharing tag is configured here."""
+        """Return True if the sharing tag is configured on this node."""
         return tag in self.places
 
     def epoch(self, tag: bytes) -> int:
-        """The epoch of a tag's last change, 0 before the first."""
+        """Return the epoch of a sharing tag's last change, or 0 if it has not changed yet."""
         at = self.places.get(tag)
         return 0 if at is None else self.arena.u64(at) & _EPOCH
 
     def set_tag(self, tag: bytes, epoch: int, active: bool) -> None:
-        """The clusterer's alone: from here on this node acts, or acts no more."""
+        """Set a sharing tag to active or backup. Only the clusterer may call this."""
         at = self.places.get(tag)
         if at is None or epoch > _EPOCH:
             raise ShmError(f"there is no sharing tag {tag!r} with an epoch of {epoch}")
@@ -123,17 +124,17 @@ class ClusterPage:
         self.arena.add_u64(_CHANGES, 1)
 
     def tag_changes(self) -> int:
-        """A number that is another one after a tag has changed: a reason to look at everything."""
+        """Return a counter that increases whenever a sharing tag changes."""
         return self.arena.u64(_CHANGES)
 
-    # -- what is old -------------------------------------------------------------------------------
+    # -- expiry horizon ----------------------------------------------------------------------------
 
     def horizon(self, tag: bytes = b"") -> tuple[int, int, int]:
-        """For whom, and for what, the sweep of location goes: node, grace in s, before.
+        """Return the parameters for expiring records: (own node ID, grace seconds, version).
 
-        What another node made outlives its expiry by the grace, for that one's clock rules;
-        tombstones with versions below `before` can go. With a tag, everything is the own of who is
-        active for it, and nothing is of who is in backup.
+        Records created by another node outlive their expiry by the grace period, because that
+        node's clock decides. Tombstones below the version can be dropped. With a sharing tag, the
+        active node treats all records as its own and a backup node treats none as its own.
         """
         me = self.node
         grace_s = self.arena.u64(_GRACE)
@@ -146,24 +147,24 @@ class ClusterPage:
         return me, grace_s, self.arena.u64(_BEFORE)
 
     def settled(self) -> int:
-        """Versions below this one every node has, and no older frame can be under way."""
+        """Return the version below which all nodes have every change and no frame is in flight."""
         return self.arena.u64(_SETTLED)
 
     def set_horizon(self, before: int, settled: int, grace_s: int) -> None:
-        """The clusterer's alone."""
+        """Publish the expiry horizon. Only the clusterer may call this."""
         self.arena.put_u64(_BEFORE, before)
         self.arena.put_u64(_SETTLED, settled)
         self.arena.put_u64(_GRACE, grace_s)
 
-    # -- the clusterer itself ----------------------------------------------------------------------
+    # -- clusterer status --------------------------------------------------------------------------
 
     def is_synced(self, cluster: int) -> bool:
-        """Whether this node has everything that the nodes of a cluster in its reach have."""
+        """Return True if this node has all the data of the reachable nodes in a cluster."""
         at = self.clusters.get(cluster)
         return at is not None and self.arena.u64(at) & _SYNCED != 0
 
     def set_synced(self, cluster: int, synced: bool) -> None:
-        """The clusterer's alone."""
+        """Publish whether this node is in sync with a cluster. Only the clusterer may call this."""
         at = self.clusters.get(cluster)
         if at is None:
             raise ShmError(f"there is no cluster {cluster}")
@@ -173,9 +174,9 @@ class ClusterPage:
         self.arena.put_u64(at, word)
 
     def incarnation(self) -> int:
-        """The epoch of the clusterer's last start; 0: it has not been up under this supervisor."""
+        """Return the epoch of the clusterer's last start; 0 if none under this supervisor."""
         return self.arena.u64(_INCARNATION)
 
     def set_incarnation(self, epoch: int) -> None:
-        """The clusterer's alone."""
+        """Publish the epoch of the clusterer's start. Only the clusterer may call this."""
         self.arena.put_u64(_INCARNATION, epoch)

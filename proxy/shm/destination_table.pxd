@@ -1,4 +1,4 @@
-"""The table of destinations adds no C members."""
+"""Cython declaration of `DestinationTable`, which adds no C members."""
 
 from proxy.shm.attach cimport FileTable
 

@@ -1,4 +1,4 @@
-"""What is known of destinations: which gateway answers, and which does not."""
+"""Shared table of destination states: which gateways are up and which are down."""
 
 from __future__ import annotations
 
@@ -6,6 +6,6 @@ from proxy.shm.attach import FileTable
 
 
 class DestinationTable(FileTable):
-    """A table whose units are destinations, and which is due when a tombstone may go."""
+    """Shared table of destination states. A record expires when a tombstone can be dropped."""
 
     KIND = b"destinations"

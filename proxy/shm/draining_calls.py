@@ -1,10 +1,10 @@
-"""The Call-IDs that a worker keeps when others take its place: those of its live transactions.
+"""The Call-IDs that a draining worker keeps handling because they have live transactions.
 
-A set of 32-bit hashes with one writer, its worker, and no lock. A hash that two Call-IDs share
-sends a call to a worker that can serve it as well as any other: nothing depends on their being few.
+This is a lock-free set of 32-bit hashes, written only by that worker. A hash collision is harmless:
+it sends another call to the draining worker, which can handle it too.
 
-2^18 x u32 from 4096 on: the hash of a Call-ID, 0 free, 1 removed; open addressing, the next slot
-when one is taken.
+Layout: 2^18 u32 slots from offset 4096, with linear probing. A slot holds a Call-ID hash, 0 (free)
+or 1 (removed).
 """
 
 from __future__ import annotations
@@ -15,20 +15,23 @@ from proxy.shm.arena import Arena
 KIND = b"kept"
 LAYOUT = "2^18 x u32 hash of a Call-ID, 0 free, 1 removed"
 SLOTS = 1 << 18
-MOST = 3 * SLOTS // 4  # beyond, looking for one that is not there takes long
+MOST = 3 * SLOTS // 4  # a fuller set makes failed lookups slow
 
 _SLOTS_AT = layout.HEADER_BYTES
 _BYTES = 4 * SLOTS
 _MASK = SLOTS - 1
 _SHIFT = 32 - 18
-_WORD = 0xFFFFFFFF  # compiled, literals as large would be Python numbers
+_WORD = 0xFFFFFFFF  # Cython would compile literals this large to Python ints
 _SPREAD = 0x9E3779B1
 _FREE = 0
 _REMOVED = 1
 
 
 class DrainingCalls:
-    """The set; `used` counts what its writer has filled, removed ones included."""
+    """The shared set of Call-ID hashes that a draining worker still handles.
+
+    `used` counts the slots that the writer has filled, including removed entries.
+    """
 
     def __init__(self, arena: Arena) -> None:
         self.arena = arena
@@ -36,7 +39,7 @@ class DrainingCalls:
 
     @staticmethod
     def create(path: str | None = None) -> DrainingCalls:
-        """An empty set; without a path it lives in the family."""
+        """Create an empty set; anonymous shared memory if `path` is None."""
         size = _SLOTS_AT + _BYTES
         arena = layout.allocate(path, size)
         layout.write(arena, KIND, LAYOUT, (SLOTS,))
@@ -44,28 +47,28 @@ class DrainingCalls:
 
     @staticmethod
     def join(path: str) -> DrainingCalls:
-        """The set of a file that somebody else made."""
+        """Open a set that another process created."""
         return DrainingCalls.over(Arena.join(path))
 
     @staticmethod
     def over(arena: Arena) -> DrainingCalls:
-        """The set in a mapping that others use; nothing in it changes."""
+        """Return the set in an existing mapping, without modifying it."""
         header = layout.read(arena, KIND, LAYOUT)
         layout.refuse_if(arena, header.geometry[0] != SLOTS or arena.size != _SLOTS_AT + _BYTES)
         return DrainingCalls(arena)
 
     def clear(self) -> None:
-        """Forget everything, while nobody looks."""
+        """Remove all entries. No process may be reading the set."""
         self.arena.zero(_SLOTS_AT, _BYTES)
         self.used = 0
 
     def has(self, call: int) -> bool:
-        """Whether the worker keeps this call."""
+        """Return True if the draining worker still handles the call with this hash."""
         call = _key(call)
         return self.arena.u32(self._find(call)) == call
 
     def add(self, call: int) -> bool:
-        """Keep a call; False when there are too many. The writer's alone, as all that changes."""
+        """Add a Call-ID hash; return False if the set is full. Only the owner may write."""
         call = _key(call)
         at = self._find(call)
         if self.arena.u32(at) == call:
@@ -77,14 +80,17 @@ class DrainingCalls:
         return True
 
     def remove(self, call: int) -> None:
-        """Keep it no longer."""
+        """Remove a Call-ID hash if it is present."""
         call = _key(call)
         at = self._find(call)
         if self.arena.u32(at) == call:
             self.arena.put_u32(at, _REMOVED)
 
     def _find(self, call: int) -> int:
-        """Where the slot of a call is, or the free one that ends the search: MOST leaves some."""
+        """Return the offset of a hash's slot, or of the free slot that ends the search.
+
+        `MOST` guarantees that a free slot exists.
+        """
         place = _place(call)
         for _ in range(SLOTS):
             found = self.arena.u32(_SLOTS_AT + 4 * place)
@@ -95,10 +101,13 @@ class DrainingCalls:
 
 
 def _key(call: int) -> int:
-    """The hash, different from what stands for no hash."""
+    """Map a Call-ID hash to a value other than the free and removed markers."""
     return call if call > _REMOVED else call + 2
 
 
 def _place(call: int) -> int:
-    """Where to begin looking: owners go by the lowest bits, so those are the same for many."""
+    """Return the first slot to probe.
+
+    The hash is mixed first: its low bits select the worker, so many calls share them.
+    """
     return (call * _SPREAD & _WORD) >> _SHIFT

@@ -1,4 +1,4 @@
-"""When the next record of a table is due, for whoever would rather sleep than look."""
+"""Find a table's next expiry time, so that a process can sleep instead of polling."""
 
 from __future__ import annotations
 
@@ -13,9 +13,9 @@ _EXPIRES_AT = layout.EXPIRES_AT
 
 
 def earliest(table: Table, cursor: int, limit: int) -> tuple[int, int]:
-    """When the first record of `limit` buckets expires, NEVER without one; cursors as for scan().
+    """Return the earliest expiry in `limit` buckets (NEVER if empty) and the next cursor.
 
-    It reads without a lock: of what is changed meanwhile the change ring tells.
+    Cursors work as in `Table.scan`. No lock is taken; the change ring reports concurrent changes.
     """
     bucket = cursor
     end = min(bucket + limit, table.bucket_mask + 1)
@@ -25,7 +25,7 @@ def earliest(table: Table, cursor: int, limit: int) -> tuple[int, int]:
         steps = 0
         while at != 0 and steps < _MAX_CHAIN:
             if table.slabs.slot_size(at) == 0:
-                return 0, 0  # damaged: whoever sweeps repairs it
+                return 0, 0  # corrupt chain: trigger a sweep, which repairs it
             expires_at = table.arena.u64(at + _EXPIRES_AT)
             if expires_at < first:
                 first = expires_at

@@ -1,4 +1,4 @@
-"""A file with a ring of events (event_ring.py): one process writes it, others read."""
+"""Base class for files that hold an `EventRing`, with one writer and many readers."""
 
 from __future__ import annotations
 
@@ -9,11 +9,11 @@ from proxy.errors import ShmError
 from proxy.shm.arena import Arena
 from proxy.shm.event_ring import PREFIX, EventRing
 
-SMALLEST: Final = 1 << 20  # of a file
+SMALLEST: Final = 1 << 20
 
 
 def texts_in(body: bytes, at: int, sizes: Iterable[int]) -> list[bytes]:
-    """The texts that follow each other in an event; ShmError if some are missing."""
+    """Split consecutive fields of the given sizes out of an event; ShmError if truncated."""
     texts = []
     for size in sizes:
         texts.append(body[at : at + size])
@@ -24,35 +24,35 @@ def texts_in(body: bytes, at: int, sizes: Iterable[int]) -> list[bytes]:
 
 
 class EventFile:
-    """The file, for its writer or for who reads."""
+    """A file that holds a ring of events, opened for writing or reading."""
 
     def __init__(self, ring: EventRing) -> None:
         self.ring = ring
 
     @classmethod
     def create(cls, path: str | None, size: int) -> Self:
-        """An empty one of so many bytes."""
+        """Create an empty event file of `size` bytes."""
         return cls(EventRing.create(path, max(size, SMALLEST)))
 
     @classmethod
     def own(cls, path: str) -> Self:
-        """To write to; ShmError while somebody else does, or if it is none."""
+        """Open an event file for writing; raise ShmError if it is invalid or has a writer."""
         ring = EventRing.over(Arena.own(path))
         ring.mend()
         return cls(ring)
 
     @classmethod
     def join(cls, path: str) -> Self:
-        """To read."""
+        """Open an event file for reading."""
         return cls(EventRing.over(Arena.join(path)))
 
     @property
     def file_bytes(self) -> int:
-        """Its size."""
+        """The size of the file in bytes."""
         return self.ring.arena.size
 
     def bodies(self, bucket: int) -> Iterator[tuple[int, bytes]]:
-        """The events of a bucket as they are kept, with where that is, the newest first."""
+        """Yield (position, encoded event) for the events in a hash bucket, newest first."""
         position = self.ring.newest(bucket)
         while self.ring.has(position):
             before = self.ring.before(position, bucket)
@@ -63,7 +63,7 @@ class EventFile:
             position = before
 
     def drop(self, is_old: Callable[[bytes], bool], most: int) -> None:
-        """Take out the oldest events as far as they are old, at most so many at a time."""
+        """Erase up to `most` of the oldest events, stopping at the first that fails `is_old`."""
         ring = self.ring
         for _ in range(most):
             position = ring.oldest()
@@ -74,9 +74,9 @@ class EventFile:
             ring.arena.zero(ring.at(position) + PREFIX, size - PREFIX)
 
     def take_over(self, before: Self) -> None:
-        """Keep what another file has."""
+        """Copy the events from the file that this one replaces."""
         raise NotImplementedError
 
     def close(self) -> None:
-        """Let go of it."""
+        """Unmap and close the file."""
         self.ring.arena.close()

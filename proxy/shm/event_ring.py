@@ -1,16 +1,21 @@
-"""What has happened to phones and calls: a ring of events in a file, found by who was in them.
+"""A ring buffer of registration and call events in a file, indexed by participant.
 
-One process writes, and holds the file against any other; everybody else reads without a lock.
+One process writes and holds the file lock. All other processes read without a lock.
 
-    576  u64 head: where the next event goes · 584 u64 floor: the oldest that is whole ·
-         592 u64 last: the newest
-    4096 a u64 for each bucket of names: the newest event with one of them
-    …    the ring. An event: u32 its size, 0: on at the beginning · u32 0 · four u16 buckets: of
-         who, with whom, from where, in which call · four u32: how many eights of bytes before this
-         one is the event before it in that bucket, 0: none · its body (events.py)
+Layout, by byte offset:
 
-Positions count bytes and never wrap. The head's store is the commit; whoever opens the file links
-the last event again, in case its writer died before it had. A link below the floor leads nowhere.
+- 576: u64 head, the position of the next event
+- 584: u64 floor, the position of the oldest intact event
+- 592: u64 position of the newest event
+- 4096: one u64 per hash bucket, the position of its newest event
+- then the ring itself
+
+An event has u32 size (0: continue at the start of the ring), u32 0, four u16 buckets (user, other
+party, source, Call-ID), four u32 distances to the previous event in each bucket (in units of 8
+bytes; 0: none), and the body.
+
+Positions count bytes and never wrap. Storing the head commits an event. A new writer links the last
+event again, in case the previous writer died before doing so. A link below the floor is invalid.
 """
 
 from __future__ import annotations
@@ -44,7 +49,7 @@ _AT_SIGN = ord("@")
 
 
 class EventRing:
-    """The file of events, for its writer or for who reads."""
+    """A ring buffer of events in a mapped file, with a hash index for lookup by name."""
 
     def __init__(self, arena: Arena) -> None:
         self.arena = arena
@@ -52,21 +57,21 @@ class EventRing:
 
     @staticmethod
     def create(path: str | None, size: int) -> EventRing:
-        """An empty one of so many bytes."""
+        """Create an empty ring in a file of `size` bytes."""
         ring = EventRing(layout.allocate(path, size))
-        ring.arena.put_u64(_HEAD_AT, ring.size)  # no event is ever at 0, which means none
+        ring.arena.put_u64(_HEAD_AT, ring.size)  # position 0 is reserved to mean "none"
         ring.arena.put_u64(_FLOOR_AT, ring.size)
         layout.write(ring.arena, KIND, LAYOUT, ())
         return ring
 
     @staticmethod
     def over(arena: Arena) -> EventRing:
-        """In a mapping."""
+        """Return the event ring in an existing mapping."""
         layout.read(arena, KIND, LAYOUT)
         return EventRing(arena)
 
     def mend(self) -> None:
-        """Link the last event, as its writer may not have done."""
+        """Index the last event again, in case its writer died before indexing it."""
         last = self.arena.u64(_LAST_AT)
         if self.has(last):
             self._link(last)
@@ -74,7 +79,7 @@ class EventRing:
     # -- writing ----------------------------------------------------------------------------------
 
     def append(self, body: bytes, who: int, other: int, source: int, call: int) -> None:
-        """Add an event to these buckets; the oldest ones make room for it."""
+        """Append an event and index it in four buckets, overwriting the oldest events if needed."""
         arena = self.arena
         head = arena.u64(_HEAD_AT)
         size = (_PREFIX + len(body) + 7) & ~7
@@ -96,11 +101,11 @@ class EventRing:
         put_u32(p, 28, self._step(call, position))
         arena.put(self.at(position), fixed(made) + body)
         arena.put_u64(_LAST_AT, position)
-        arena.put_u64(_HEAD_AT, position + size)  # here it begins to exist
+        arena.put_u64(_HEAD_AT, position + size)  # commit point
         self._link(position)
 
     def give_up(self, least: int) -> None:
-        """Let go of the oldest events, until none begins before `least`."""
+        """Discard the oldest events until none starts before position `least`."""
         floor = self.arena.u64(_FLOOR_AT)
         while floor < least:
             floor += self.size_at(floor)
@@ -118,15 +123,15 @@ class EventRing:
     # -- reading ----------------------------------------------------------------------------------
 
     def has(self, position: int) -> bool:
-        """Whether an event is there, and whole."""
+        """Return True if the event at `position` is committed and not yet overwritten."""
         return self.arena.u64(_FLOOR_AT) <= position < self.arena.u64(_HEAD_AT)
 
     def newest(self, bucket: int) -> int:
-        """Where the newest event of a bucket is, or was."""
+        """Return the position of a bucket's newest event, which may have been overwritten."""
         return self.arena.u64(_BUCKETS_AT + 8 * bucket)
 
     def before(self, position: int, bucket: int) -> int:
-        """Where the event before this one in a bucket is, or was; 0: there is none."""
+        """Return the position of the previous event in a bucket (maybe overwritten); 0 if none."""
         at = self.at(position)
         for field in range(4):
             if self.arena.u16(at + 8 + 2 * field) == bucket:
@@ -135,7 +140,7 @@ class EventRing:
         return 0
 
     def body(self, position: int) -> bytes:
-        """An event; empty if it has been overwritten meanwhile."""
+        """Return the body of the event at `position`, or b"" if it has been overwritten."""
         size = self.size_at(position)
         body = (
             self.arena.copy(self.at(position) + _PREFIX, size - _PREFIX) if size > _PREFIX else b""
@@ -143,11 +148,11 @@ class EventRing:
         return body if self.has(position) else b""
 
     def oldest(self) -> int:
-        """Where the oldest event is; 0: there is none."""
+        """Return the position of the oldest event, or 0 if the ring is empty."""
         return self._or_next(self.arena.u64(_FLOOR_AT))
 
     def after(self, position: int) -> int:
-        """Where the event after this one is; 0: there is none."""
+        """Return the position of the event after `position`, or 0 if there is none."""
         return self._or_next(position + self.size_at(position))
 
     def _or_next(self, position: int) -> int:
@@ -156,23 +161,23 @@ class EventRing:
         return position if self.has(position) else 0
 
     def size_at(self, position: int) -> int:
-        """Of an event, or of what is left of this round of the ring."""
+        """Return the size of the event at `position`, or of the padding at the end of the ring."""
         left = self.size - position % self.size
         size = self.arena.u32(self.at(position))
         return size if 0 < size < left else left
 
     def at(self, position: int) -> int:
-        """Where in the file a position is."""
+        """Convert a ring position to a file offset."""
         return _RING_AT + position % self.size
 
 
 def bucket_of(name: bytes) -> int:
-    """The bucket of the events that a name is in."""
+    """Return the index bucket for a user, number, host or Call-ID."""
     return bucket_in(name, 0, len(name))
 
 
 def bucket_in(p: bytes, at: int, end: int) -> int:
-    """The same of a name within other bytes, by its stem."""
+    """Return the index bucket for the name in `p[at:end]`, normalised as by `stem`."""
     value = _OFFSET
     if at < end and p[at] == _PLUS:
         at += 1
@@ -184,10 +189,10 @@ def bucket_in(p: bytes, at: int, end: int) -> int:
 
 
 def stem(name: bytes) -> bytes:
-    """What a name is found by: without domain, and a number without its plus."""
+    """Normalise a name for lookup: lower case, without the domain or a leading "+"."""
     return name.partition(b"@")[0].removeprefix(b"+").lower()
 
 
 def without_port(source: bytes) -> bytes:
-    """The host of an address, an IPv6 one without its brackets."""
+    """Return the host of a host:port string, without IPv6 brackets."""
     return (source.rpartition(b":")[0] or source).strip(b"[]")

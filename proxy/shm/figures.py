@@ -1,4 +1,4 @@
-"""What policies count for statistics and metrics, over all workers."""
+"""Custom counters that policies increment, shared by all workers."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from proxy.shm.named_words import NamedWords
 
 
 class Figures:
-    """The figures that the configuration names."""
+    """The custom policy counters declared in the configuration."""
 
     def __init__(self, words: NamedWords, names: Iterable[str]) -> None:
         self._arena = words.arena
@@ -16,13 +16,13 @@ class Figures:
         self._places = {name.decode(): words.enter(name, in_use) for name in in_use}
 
     def count(self, name: str, by: int) -> None:
-        """Add to a figure; KeyError for a name that is not configured."""
+        """Add `by` to a counter; raise KeyError if the name is not configured."""
         self._arena.add_u64(self._places[name], by)
 
     def values(self) -> dict[str, int]:
-        """All of them."""
+        """Return the current value of every counter, by name."""
         return {name: self._arena.u64(at) for name, at in self._places.items()}
 
     def reset(self, name: str) -> None:
-        """Count from zero again."""
+        """Reset a counter to zero."""
         self._arena.put_u64(self._places[name], 0)

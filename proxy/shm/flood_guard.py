@@ -1,4 +1,4 @@
-"""Stops what banned sources send, before it is copied, handed off or looked at."""
+"""Flood protection: drop datagrams from banned sources before copying or parsing them."""
 
 from __future__ import annotations
 
@@ -12,16 +12,16 @@ _OVER = answers.OVER
 _BANNED = answers.BANNED
 _DISPLACED = answers.DISPLACED
 LOOKS_PER_MS = 4
-SPARED_PER_SECOND = 50  # of one worker: some calls, and no flood
+SPARED_PER_SECOND = 50  # per worker: enough for a few calls, but not for a flood
 
 
 class FloodGuard:
-    """Counts one worker's datagrams in the table of all; the worker sets `now_ms` each turn.
+    """One worker's flood filter, which counts datagrams in the shared source table.
 
-    `stopped` and `displaced` are the columns for datagrams dropped and sources forgotten.
-    `over(source, now_ms)` is called when a source has just sent too much, and may ban it.
-    `urgent(datagram)` says whether one belongs to an emergency call: some such get through, banned
-    or not, and few datagrams of a flood are looked at for that.
+    The worker sets `now_ms` in every loop iteration. `stopped` and `displaced` are the counter
+    columns for dropped datagrams and evicted sources. `over(source, now_ms)` is called when a
+    source exceeds the limit, and may ban it. `urgent(datagram)` returns True for an emergency call.
+    A limited number of those pass despite a ban, and only a few datagrams of a flood are inspected.
     """
 
     def __init__(
@@ -40,11 +40,11 @@ class FloodGuard:
         self.over = over
         self.urgent = urgent
         self.looked_ms = self.spared_s = 0
-        self.looked = self.spared = 0  # in that millisecond, in that second
+        self.looked = self.spared = 0  # counts for that millisecond and that second
         self.now_ms = 0
 
     def stops(self, source: int) -> bool:
-        """Whether this datagram of `source` is to be dropped."""
+        """Count a datagram from `source`; return True if the source is banned."""
         answer = self.sources.note(source, self.now_ms)
         if answer == 0:
             return False
@@ -55,7 +55,7 @@ class FloodGuard:
         return answer & _BANNED != 0
 
     def may_look(self) -> bool:
-        """Whether there is time to look at one more datagram of a banned source."""
+        """Return True if the budget allows inspecting one more datagram from a banned source."""
         if self.urgent is None:
             return False
         if self.looked_ms != self.now_ms:
@@ -65,7 +65,7 @@ class FloodGuard:
         return self.looked <= LOOKS_PER_MS
 
     def spares(self, datagram: bytes) -> bool:
-        """Whether a datagram of a banned source gets through all the same."""
+        """Return True if a banned source's datagram is an emergency call that may pass."""
         if self.urgent is None or not self.urgent(datagram):
             return False
         second = self.now_ms // 1000
@@ -76,5 +76,5 @@ class FloodGuard:
         return self.spared <= SPARED_PER_SECOND
 
     def drop(self) -> None:
-        """Count a datagram that is dropped."""
+        """Count a dropped datagram."""
         self.counters.add(self.stopped, 1)

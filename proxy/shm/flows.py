@@ -1,8 +1,8 @@
-"""Which connections of a streams process are open, for everybody to see at any instant.
+"""Shared tables that show all processes which stream connections (flows) are open.
 
-A flow's number says where to look: place of the process (8 bits), slot (24), serial (32). It is
-open as long as its slot has this serial. Serials go on where the process before ended, and begin
-anywhere, so that no number that somebody has kept ever means another connection.
+A flow ID consists of the streams process index (8 bits), the slot (24 bits) and a serial number (32
+bits). The flow is open as long as its slot holds that serial. Serials start at an arbitrary value
+and continue across process restarts, so a stored flow ID never refers to another connection.
 """
 
 from __future__ import annotations
@@ -17,8 +17,8 @@ LAYOUT: Final = (
     "u32 serial state top | slots of 64: u32 serial bound opened, u16 listener, u8 transport ours, "
     "u16 length, sockaddr"
 )
-SLOTS: Final = 1 << 17  # of one process
-NOBODY: Final = 0  # states: there is no process
+SLOTS: Final = 1 << 17  # per process
+NOBODY: Final = 0  # process state: not running
 OPEN: Final = 1
 
 _SERIAL_AT = layout.HEADER_BYTES
@@ -32,26 +32,26 @@ _LISTENER = 12
 _TRANSPORT = 14
 _LENGTH = 16
 _SOCKADDR = 20
-_ENDING = 60  # the serial once more, while only answers go there
+_ENDING = 60  # copy of the serial while half-closed: only responses are sent
 _WORD = 0xFFFFFFFF
 _NOBODY = NOBODY
 _MASK = 0xFFFFFF
 
 
 class Flow(NamedTuple):
-    """An open connection."""
+    """An open TCP, TLS or WebSocket connection."""
 
     number: int
     opened_at: int  # wall-clock seconds
-    is_bound: bool  # somebody is registered by it
+    is_bound: bool  # a contact is registered over this connection
     listener: int
     transport: int
-    is_ours: bool  # opened by us
+    is_ours: bool  # opened by this server
     sockaddr: bytes
 
 
 class FlowTable:
-    """The connections of one process; `place` is its own."""
+    """The shared connection table of one streams process, whose index is `place`."""
 
     def __init__(self, arena: Arena, place: int) -> None:
         self.arena = arena
@@ -59,7 +59,7 @@ class FlowTable:
 
     @staticmethod
     def create(place: int, serial: int) -> FlowTable:
-        """An empty table in the family's memory; `serial` is the first, any number."""
+        """Create an empty table in anonymous shared memory, with any initial `serial`."""
         arena = Arena.anonymous(_SLOTS_AT + SLOTS * _SLOT)
         layout.write(arena, KIND, LAYOUT, (SLOTS, place))
         arena.put_u32(_SERIAL_AT, serial & _WORD)
@@ -67,28 +67,28 @@ class FlowTable:
 
     @staticmethod
     def over(arena: Arena) -> FlowTable:
-        """The table in a mapping that others use; nothing in it changes."""
+        """Return the flow table in an existing mapping, without modifying it."""
         slots, place = layout.read(arena, KIND, LAYOUT).geometry[:2]
         layout.refuse_if(arena, slots != SLOTS or arena.size != _SLOTS_AT + SLOTS * _SLOT)
         return FlowTable(arena, place)
 
-    # -- its process ---------------------------------------------------------------------------
+    # -- used by the owning process ------------------------------------------------------------
 
     def begin(self) -> None:
-        """A new process: whatever was open is not."""
+        """Clear all connections when a new streams process starts, and set the state to OPEN."""
         self.enter(NOBODY)
         self.arena.zero(_SLOTS_AT, self.arena.u32(_TOP_AT) * _SLOT)
         self.arena.put_u32(_TOP_AT, 0)
         self.enter(OPEN)
 
     def enter(self, state: int) -> None:
-        """OPEN: the process takes connections; NOBODY closes all at once."""
+        """Set the process state. OPEN accepts connections; `NOBODY` marks them all as closed."""
         self.arena.put_u32(_STATE_AT, state)
 
     def open(
         self, slot: int, listener: int, transport: int, is_ours: bool, now: int, sockaddr: bytes
     ) -> int:
-        """A connection takes a slot; its number."""
+        """Store a new connection in `slot` and return its flow ID."""
         arena, at = self.arena, _at(slot)
         serial = (arena.u32(_SERIAL_AT) + 1) & _WORD or 1
         arena.put_u32(_SERIAL_AT, serial)
@@ -102,36 +102,36 @@ class FlowTable:
         return self.place << 56 | slot << 32 | serial
 
     def name(self, slot: int, sockaddr: bytes) -> None:
-        """Whose connection it is."""
+        """Store the peer address of the connection in `slot`."""
         self.arena.put_u16(_at(slot) + _LENGTH, len(sockaddr))
         self.arena.put(_at(slot) + _SOCKADDR, sockaddr)
 
     def end(self, slot: int) -> None:
-        """The other side says no more: only answers go there."""
+        """Mark a connection as half-closed by the peer, so that only responses are sent on it."""
         self.arena.put_u32(_at(slot) + _ENDING, self.arena.u32(_at(slot)))
         self.arena.put_u32(_at(slot), 0)
 
     def close(self, slot: int) -> None:
-        """It is closed."""
+        """Mark the connection in `slot` as closed."""
         self.arena.put_u32(_at(slot), 0)
         self.arena.put_u32(_at(slot) + _ENDING, 0)
 
-    # -- everybody -----------------------------------------------------------------------------
+    # -- used by any process -------------------------------------------------------------------
 
     @property
     def state(self) -> int:
-        """NOBODY or OPEN."""
+        """The state of the streams process: OPEN or `NOBODY`."""
         return self.arena.u32(_STATE_AT)
 
     def is_open(self, number: int) -> bool:
-        """Whether the connection of this number is open."""
+        """Return True if the connection with this flow ID is open."""
         slot = number >> 32 & _MASK
         if slot >= SLOTS or self.arena.u32(_STATE_AT) == _NOBODY:
             return False
         return 0 < self.arena.u32(_at(slot)) == number & _WORD
 
     def takes_answers(self, number: int) -> bool:
-        """Whether what was asked by this connection can be answered by it."""
+        """Return True if responses can still be sent on this flow (open or half-closed)."""
         if self.is_open(number):
             return True
         slot = number >> 32 & _MASK
@@ -140,15 +140,15 @@ class FlowTable:
         return 0 < self.arena.u32(_at(slot) + _ENDING) == number & _WORD
 
     def bind(self, number: int) -> None:
-        """Somebody has registered by this connection, which is open."""
+        """Record that a contact has registered over this open flow."""
         self.arena.put_u32(_at(number >> 32 & _MASK) + _BOUND, number & _WORD)
 
     def is_bound(self, number: int) -> bool:
-        """Whether somebody has registered by this connection."""
+        """Return True if a contact has registered over this flow."""
         return self.arena.u32(_at(number >> 32 & _MASK) + _BOUND) == number & _WORD
 
     def flows(self) -> list[Flow]:
-        """All open connections; one that changes meanwhile may be told wrongly."""
+        """Return all open connections. One that changes during the call may be inconsistent."""
         top = self.arena.u32(_TOP_AT) if self.state != NOBODY else 0
         return [found for slot in range(top) if (found := self._flow(slot)) is not None]
 
@@ -170,13 +170,13 @@ class FlowTable:
 
 
 class Flows:
-    """The connections of all streams processes of this node."""
+    """The connection tables of all streams processes on this node."""
 
     def __init__(self, tables: list[FlowTable]) -> None:
         self.tables = tables
 
     def is_open(self, number: int) -> bool:
-        """Whether the connection of this number is open."""
+        """Return True if the connection with this flow ID is open."""
         place = number >> 56
         if place >= len(self.tables):
             return False
@@ -184,12 +184,12 @@ class Flows:
         return table.is_open(number)
 
     def takes_answers(self, number: int) -> bool:
-        """Whether what was asked by this connection can be answered by it."""
+        """Return True if responses can still be sent on this flow (open or half-closed)."""
         place = number >> 56
         return place < len(self.tables) and self.tables[place].takes_answers(number)
 
     def bind(self, number: int) -> None:
-        """Somebody has registered by this connection."""
+        """Record that a contact has registered over this flow, if it is open."""
         if self.is_open(number):
             table: FlowTable = self.tables[number >> 56]
             table.bind(number)

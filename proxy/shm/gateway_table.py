@@ -1,8 +1,7 @@
-"""What the processes of a node know of each gateway: alive or not, and how its calls went.
+"""The health state and call statistics of each gateway, shared by a node's processes.
 
-A row belongs to a gateway's name for as long as it is configured, so a reload keeps it. Each fact
-is one word: whoever dies between two stores leaves facts that were each true. Only giving rows away
-takes the lock.
+A gateway keeps its row for as long as its name is configured, including across reloads. Each field
+is one word, so a crash between two stores leaves valid values. Only row allocation takes the lock.
 """
 
 from __future__ import annotations
@@ -19,10 +18,10 @@ LAYOUT = (
     "rests retry changed heard u64; name 64; reason 48; 8 x u64 counts; "
     "28 x u64 code at bit 48, count; registration cseq u32, sent until u64"
 )
-_LOW = 0xFFFFFFFF  # a literal as large would be a Python number when compiled
-_GENERATION = layout.OWN_WORDS  # which book of gateways holds
-_LOADS = layout.OWN_WORDS + 8  # times that the tables were read, or could not be
-_READING = layout.OWN_WORDS + 16  # 1: the database is being asked for them
+_LOW = 0xFFFFFFFF  # Cython would compile a literal this large to a Python int
+_GENERATION = layout.OWN_WORDS  # generation of the current gateway snapshot file
+_LOADS = layout.OWN_WORDS + 8  # database load attempts, successful or not
+_READING = layout.OWN_WORDS + 16  # 1 while a database load is in progress
 _LOCK = layout.HEADER_BYTES
 _TRIES = 50
 _ROWS = layout.HEADER_BYTES + layout.LINE
@@ -39,41 +38,41 @@ _CODES = 256
 _CODE_CELLS = 28
 _CODE_BIT = 48
 
-# Facts of a row, by where they stand in it: words of 32 bits.
-DISABLED = 12  # 1: its operator wants it to get nothing
-DOWN = 16  # 1: it does not answer
-MISSES = 20  # attempts in a row without a sign of life
-ANSWERS = 24  # signs of life in a row since it is down
-ANSWERS_PROBES = 28  # 1: it has answered an OPTIONS
-RESIZED = 32  # calls that it takes, plus one, if an operator has changed that; 0: as described
-# Words of 64 bits.
-RESTS_UNTIL = 40  # wall ms; Retry-After
-RETRY_AT = 48  # wall ms from which one call may find out whether it is back
-CHANGED_AT = 56  # wall s; since when it is up or down
-HEARD_AT = 64  # monotonic ms of its last sign of life
-# Of a gateway at which we register.
-REGISTRATION = 480  # 32 bits: how that stands (proxy/features/gateways/registration.py)
+# Field offsets within a row. 32-bit fields:
+DISABLED = 12  # 1: disabled by the operator
+DOWN = 16  # 1: the gateway does not respond
+MISSES = 20  # consecutive attempts without a response
+ANSWERS = 24  # consecutive responses since it went down
+ANSWERS_PROBES = 28  # 1: it has responded to an OPTIONS ping
+RESIZED = 32  # call limit set by the operator, plus one; 0: as configured
+# 64-bit fields:
+RESTS_UNTIL = 40  # wall-clock ms; from Retry-After
+RETRY_AT = 48  # wall-clock ms from which one call may test whether it is up again
+CHANGED_AT = 56  # wall-clock seconds of the last up/down change
+HEARD_AT = 64  # monotonic ms of the last response
+# Fields for outbound registration at the gateway:
+REGISTRATION = 480  # 32 bits: registration state
 REGISTER_CSEQ = 484  # 32 bits
-REGISTERED_AT = 488  # wall s of the last REGISTER
-REGISTERED_UNTIL = 496  # wall s
-REGISTERED_AS = 504  # a hash of the account, and of where
-# Counts.
-TRIED = 0  # calls sent to it
-ANSWERED = 1  # of those, calls that were answered
-RANG = 2  # and calls that rang, or were answered without ringing
-RING_MS = 3  # until then, summed
-FULL = 4  # calls it did not get because it had as many as it takes
-TOO_FAST = 5  # likewise, in that second
-UNHEARD = 6  # attempts without any answer
-OTHER_CODES = 7  # failures with a code that found no cell
+REGISTERED_AT = 488  # wall-clock seconds of the last REGISTER
+REGISTERED_UNTIL = 496  # wall-clock seconds
+REGISTERED_AS = 504  # hash of the account and the registrar address
+# Counter indexes:
+TRIED = 0  # calls sent to the gateway
+ANSWERED = 1  # calls answered
+RANG = 2  # calls that rang, or were answered without ringing
+RING_MS = 3  # total post-dial delay of those calls
+FULL = 4  # calls not sent because of the concurrent call limit
+TOO_FAST = 5  # calls not sent because of the CPS limit
+UNHEARD = 6  # attempts without any response
+OTHER_CODES = 7  # failures whose status code got no counter cell
 
-# The same for what is compiled: names of its own are not seen from outside.
+# C-level copies for the compiled module; these are not visible to other modules.
 _DISABLED, _DOWN, _RESTS_UNTIL, _RETRY_AT = DISABLED, DOWN, RESTS_UNTIL, RETRY_AT
 _OTHER_CODES = OTHER_CODES
 
 
 class GatewayTable:
-    """The rows of one node."""
+    """The shared table of gateway states and counters, with one row per gateway."""
 
     def __init__(self, arena: Arena, rows: int) -> None:
         self.arena = arena
@@ -81,7 +80,7 @@ class GatewayTable:
 
     @staticmethod
     def create(path: str | None, rows: int) -> GatewayTable:
-        """No gateways yet; without a path it lives in the family only."""
+        """Create an empty table; anonymous shared memory if `path` is None."""
         size = _ROWS + rows * _ROW
         arena = layout.allocate(path, size)
         arena.make_lock(_LOCK)
@@ -90,42 +89,42 @@ class GatewayTable:
 
     @staticmethod
     def over(arena: Arena) -> GatewayTable:
-        """The table in a mapping that others use; nothing in it changes."""
+        """Return the gateway table in an existing mapping, without modifying it."""
         rows = layout.read(arena, KIND, LAYOUT).geometry[0]
         layout.refuse_if(arena, _ROWS + rows * _ROW != arena.size)
         return GatewayTable(arena, rows)
 
     @property
     def generation(self) -> int:
-        """Which file has what stands in the database's tables; 0: none."""
+        """The generation of the snapshot file with the gateways from the database; 0 if none."""
         return self.arena.u64(_GENERATION)
 
     @property
     def loads(self) -> int:
-        """How often the database has been asked for its tables."""
+        """The number of attempts to load the gateway tables from the database."""
         return self.arena.u64(_LOADS)
 
     def publish(self, generation: int) -> None:
-        """The tables have been read: from now on this file holds."""
+        """Make the gateway snapshot file with this generation the current one."""
         self.arena.put_u64(_GENERATION, generation)
 
     def note_load(self) -> None:
-        """The tables have been asked for, whatever came of it."""
+        """Count an attempt to load the gateway tables, whether or not it succeeded."""
         self.arena.put_u64(_LOADS, self.loads + 1)
 
     @property
     def is_being_read(self) -> bool:
-        """Whether the database is being asked for its tables: what comes may be older than now."""
+        """True while a database load is running, whose result may predate recent changes."""
         return self.arena.u64(_READING) != 0
 
     def note_reading(self, begins: bool) -> None:
-        """The database is asked for its tables from now on, or no longer."""
+        """Record that a load of the gateway tables has started (True) or ended (False)."""
         self.arena.put_u64(_READING, int(begins))
 
     # -- rows ---------------------------------------------------------------------------------
 
     def find(self, name: bytes) -> int:
-        """The row of a gateway, -1 when it has none."""
+        """Return the row of the named gateway, or -1 if it has none."""
         hash32 = _hash_of(name)
         length = len(name)
         for step in range(self.rows):
@@ -142,13 +141,13 @@ class GatewayTable:
         return -1
 
     def claim(self, name: bytes, now_s: int) -> int:
-        """The row of a gateway, a new one if it has none; TableFull when there is no room.
+        """Return the row of the named gateway, allocating one if needed; may raise TableFull.
 
-        The row of one that nobody has claimed for the longest time is given away.
+        If no row is free, the least recently claimed row is reused.
         """
         if not 0 < len(name) <= _NAME_BYTES:
             raise ShmError(f"the name of a gateway has 1 to {_NAME_BYTES} bytes")
-        row = self.find(name)  # thousands are looked for at once, by every process
+        row = self.find(name)  # lock-free first: every process looks up thousands at once
         if row < 0:
             self._lock_patiently()
             try:
@@ -161,11 +160,14 @@ class GatewayTable:
         return row
 
     def _lock_patiently(self) -> int:
-        """A busy machine may keep the holder waiting, and no process can begin without its rows."""
+        """Acquire the table lock, retrying after timeouts.
+
+        On a busy machine the holder may be descheduled, and no process can start without its rows.
+        """
         for left in range(_TRIES, 0, -1):
             try:
                 if self.arena.lock(_LOCK):
-                    self.arena.adopt(_LOCK)  # a row half made has no length yet
+                    self.arena.adopt(_LOCK)  # no repair needed: an incomplete row has length 0
                 return 0
             except LockTimeout:
                 if left == 1:
@@ -192,57 +194,57 @@ class GatewayTable:
         self.arena.put_u32(at + _LENGTH, 0)
         self.arena.put_u32(at + _HASH, hash32)
         self.arena.zero(at + _USED_AT, _ROW - _USED_AT)
-        self.arena.put_u32(at + _USED_AT, now_s & _LOW)  # or it would be the next to be given away
+        self.arena.put_u32(at + _USED_AT, now_s & _LOW)  # or the row would be the next to be reused
         self.arena.put(at + _NAME, name)
-        self.arena.put_u32(at + _LENGTH, len(name))  # here the row begins to be the gateway's
+        self.arena.put_u32(at + _LENGTH, len(name))  # commit point
         return oldest
 
     def name_of(self, row: int) -> bytes:
-        """Whose row it is; empty: nobody's."""
+        """Return the name of the gateway in `row`, or b"" if the row is unused."""
         at = self._at(row)
         return self.arena.copy(at + _NAME, self.arena.u32(at + _LENGTH))
 
-    # -- facts --------------------------------------------------------------------------------
+    # -- fields -------------------------------------------------------------------------------
 
     def get(self, row: int, fact: int) -> int:
-        """A fact of 32 bits."""
+        """Read a 32-bit field of a row."""
         return self.arena.u32(self._at(row) + fact)
 
     def put(self, row: int, fact: int, value: int) -> int:
-        """Another value for a fact of 32 bits."""
+        """Write a 32-bit field of a row."""
         self.arena.put_u32(self._at(row) + fact, value)
         return 0
 
     def exchange(self, row: int, fact: int, before: int, after: int) -> bool:
-        """Change a fact of 32 bits from `before`; True for the one who did."""
+        """Compare and swap a 32-bit field; return True if this call changed it."""
         return self.arena.swap_u32(self._at(row) + fact, before, after)
 
     def time(self, row: int, fact: int) -> int:
-        """A fact of 64 bits."""
+        """Read a 64-bit field of a row."""
         return self.arena.u64(self._at(row) + fact)
 
     def put_time(self, row: int, fact: int, value: int) -> int:
-        """Another value for a fact of 64 bits."""
+        """Write a 64-bit field of a row."""
         self.arena.put_u64(self._at(row) + fact, value)
         return 0
 
     def is_disabled(self, row: int) -> bool:
-        """Whether its operator wants it to get nothing."""
+        """Return True if the operator has disabled the gateway."""
         return self.arena.u32(self._at(row) + _DISABLED) != 0
 
     def is_ready(self, row: int, wall_ms: int) -> bool:
-        """Whether it is likely to take a call now."""
+        """Return True if the gateway is up and not paused by Retry-After, or due for a retry."""
         at = self._at(row)
         if self.arena.u32(at + _DOWN):
             return self.arena.u64(at + _RETRY_AT) <= wall_ms
         return self.arena.u64(at + _RESTS_UNTIL) <= wall_ms
 
     def reason(self, row: int) -> bytes:
-        """Why it is down, in a few words."""
+        """Return a short text that says why the gateway is down."""
         return self.arena.copy(self._at(row) + _REASON, _REASON_BYTES).rstrip(b"\0")
 
     def give_reason(self, row: int, reason: bytes) -> int:
-        """Say why it is down."""
+        """Store a short text that says why the gateway is down."""
         text = reason[:_REASON_BYTES].ljust(_REASON_BYTES, b"\0")
         self.arena.put(self._at(row) + _REASON, text)
         return 0
@@ -250,16 +252,16 @@ class GatewayTable:
     # -- counts -------------------------------------------------------------------------------
 
     def add(self, row: int, count: int, n: int = 1) -> int:
-        """Count `n` more."""
+        """Add `n` to one of the gateway's counters."""
         self.arena.add_u64(self._at(row) + _COUNTS + 8 * count, n)
         return 0
 
     def count(self, row: int, count: int) -> int:
-        """How many there were."""
+        """Return the value of one of the gateway's counters."""
         return self.arena.u64(self._at(row) + _COUNTS + 8 * count)
 
     def add_code(self, row: int, code: int) -> int:
-        """Count a failure with a status code."""
+        """Count a failed call by its status code."""
         start = self._at(row) + _CODES
         for at in range(start, start + 8 * _CODE_CELLS, 8):
             word = self.arena.u64(at)
@@ -272,7 +274,7 @@ class GatewayTable:
         return 0
 
     def codes(self, row: int) -> dict[int, int]:
-        """Failures by status code."""
+        """Return the gateway's failure counts by status code."""
         start = self._at(row) + _CODES
         words = [self.arena.u64(at) for at in range(start, start + 8 * _CODE_CELLS, 8)]
         return {word >> _CODE_BIT: word % (1 << _CODE_BIT) for word in words if word}

@@ -1,31 +1,32 @@
-"""Which profiles have another number of members here than when they were looked at last.
+"""Detect which dialog profile counts have changed on this node since the last check.
 
-Another node is told absolute numbers several times a second; most have not changed, and finding
-those that have must cost next to nothing.
+Absolute counts are sent to peer nodes several times a second. Most do not change, so finding the
+changed ones must be cheap.
 
-The file of profiles:
+From offset 4096, the profile file holds 256 stripes of 64 bytes, a u32 hash per group (0: free),
+groups of 256 bytes and members of 32 bytes:
 
-    4096 256 stripes of 64 | u32 hash of each group, 0 = free | groups of 256 | members of 32
-    stripe: lock · at 48: u32 what its holder is doing, u32 group, u32 member, u32 members before
-    group:  u32 generation · u32 members · u32 key length · key at 16 · at 144 seven times: u32
-            node, incarnation, count, until
-    member: u32 its group + 1, 0 = free, bit 31 = being given away · u32 since · u32 hash of its
-            dialog's key · at 16 the did
+- Stripe: the lock; at 48, the holder's intent record: u32 operation, u32 group, u32 member, u32
+  previous member count.
+- Group: u32 generation, u32 member count, u32 key length; at 16, the key; at 144, seven times u32
+  node, incarnation, count and expiry.
+- Member: u32 group + 1 (0: free; bit 31: being reassigned), u32 join time, u32 hash of the dialog
+  key; at 16, the dialog ID.
 
-A group is a profile with one value; its hash says where it may be, and which stripe's lock it
-needs. A member may be in any of 128 slots, by the hash of its did. The first word of its slot is
-the truth: it makes a member, and ends it. The group's number of members is made of it. Before
-either changes, the holder of the lock notes the slot and the number before; who gets the lock of
-a dead holder looks at the slot and stores the right number. A slot that was claimed and not
-filled, or a group that has no key yet, is given back by the timekeeper.
+A group is a profile with one value. Its hash determines its possible slots and its stripe lock. A
+member can be in any of 128 slots, chosen by the hash of its dialog ID. The first word of the member
+slot is authoritative, and the group's count is derived from it. Before changing either, the lock
+holder records the slot and the previous count.
 
-    killed                                       put right by
-    while a group is made, before its key length timekeeper
-    between claim of a slot and the note         timekeeper
-    between the note and the number              next who asks for the lock
+Recovery after a crash:
 
-The file is made anew at every start, from the profiles that live dialogs say they are in. So
-there is no way back into a damaged one, and none is needed.
+- While creating a group, before its key length is stored: the timekeeper frees the group.
+- Between claiming a slot and writing the intent record: the timekeeper frees the slot.
+- Between the intent record and the count update: the next lock holder checks the slot and corrects
+  the count.
+
+The file is rebuilt from the live dialogs at every start, so a damaged file never needs to be
+recovered.
 """
 
 from __future__ import annotations
@@ -44,16 +45,16 @@ _COUNT = COUNT_AT
 
 
 class GroupCounts:
-    """The members that each group had when changed() was asked last."""
+    """The member count of each profile group at the last call of `changed`."""
 
     def __init__(self, table: ProfileTable) -> None:
         self.table = table
         self.seen = bytearray(8 * table.groups)  # generation, count
-        self.keys: dict[int, bytes] = {}  # of the groups that had members
-        self.used = 0  # groups there are, with members here or elsewhere
+        self.keys: dict[int, bytes] = {}  # keys of the groups that had members
+        self.used = 0  # groups in use, with local or remote members
 
     def changed(self) -> dict[bytes, int]:
-        """Key and own members of every group where that is another number."""
+        """Return the local member count, by key, of each group whose count has changed."""
         table = self.table
         p = self.seen
         found: dict[bytes, int] = {}
@@ -74,7 +75,7 @@ class GroupCounts:
             if count:
                 key = table.key_at(group)
                 if not key or table.arena.u32(at + _GENERATION) != generation:
-                    count = 0  # it is just being given to somebody else: the next time
+                    count = 0  # the group is being reassigned; check it next time
                 else:
                     self.keys[group] = key
                     found[key] = count

@@ -1,7 +1,8 @@
-"""The past of phones and calls, as events that are kept in a ring (event_ring.py).
+"""The history of registrations and calls, stored as events in an `EventRing`.
 
-Some are strung on a thread besides, by the second u32 of their prefix: how many eights of bytes
-before them the event before is, 0: there is none. The newest of each thread stands in the header.
+Some events are also linked into a list per category. The second u32 of the event header is the
+distance to the previous event of the category, in units of 8 bytes (0: none). The file header
+points to the newest event of each category.
 """
 
 from __future__ import annotations
@@ -21,25 +22,25 @@ FIXED: Final = Struct("<BBHHBxQIII8B")
 TIMES_AT: Final = PREFIX + 20
 UNTIL_AT: Final = PREFIX + 24
 THREAD_AT: Final = 4
-HEADS_AT: Final = OWN_WORDS + 24  # behind what the ring has there
-LONGEST: Final = 120  # bytes of each text
+HEADS_AT: Final = OWN_WORDS + 24  # after the ring's own header words
+LONGEST: Final = 120  # maximum size of each text field
 LONGEST_NUMBER: Final = 15  # digits
 DIGITS: Final = b"0123456789"
-PART: Final = 8 << 20  # of the file, at a time
-LOOKED_AT: Final = 16  # events of a phone that another may repeat
-REPEATS_MS: Final = 4 * 3_600_000  # after the first; then the next one is told anew
+PART: Final = 8 << 20  # bytes of the file searched at a time
+LOOKED_AT: Final = 16  # recent events of a user that are checked for duplicates
+REPEATS_MS: Final = 4 * 3_600_000  # repeats within this time are merged into the first event
 
 
 class EventKind(IntEnum):
-    """What has happened."""
+    """The type of a history event."""
 
-    CALL = 1  # a call has ended, or was refused
+    CALL = 1  # a call ended or was rejected
     REGISTERED = 2
     MOVED = 3
     UNREGISTERED = 4
     EXPIRED = 5
-    REFUSED = 6  # a registration was
-    BANNED = 7  # an address that sent too much
+    REFUSED = 6  # a registration was rejected
+    BANNED = 7  # a source address exceeded the flood limit
     GATEWAY_DOWN = 8
     GATEWAY_UP = 9
     NODE_LOST = 10
@@ -47,16 +48,16 @@ class EventKind(IntEnum):
 
 
 class Thread(IntEnum):
-    """What can be read without a name, the newest first."""
+    """A category of history events that can be listed without a search key, newest first."""
 
     NONE = 0
     FAILURES = 1
-    GONE = 2  # phones that are registered no longer
-    CARRIED = 3  # calls that a gateway has brought to somebody
+    GONE = 2  # phones that are no longer registered
+    CARRIED = 3  # calls routed through a gateway
 
 
-NO_FAILURES: Final = frozenset((0, 200, 408, 486, 487, 600, 603))  # busy, given up, declined …
-OWN_LIMITS: Final = (b"limit ", b"pipe ")  # … unless we have said so for want of room
+NO_FAILURES: Final = frozenset((0, 200, 408, 486, 487, 600, 603))  # busy, cancelled, declined …
+OWN_LIMITS: Final = (b"limit ", b"pipe ")  # … unless one of our own limits caused them
 TROUBLES: Final = {EventKind.REFUSED, EventKind.BANNED, EventKind.GATEWAY_DOWN, EventKind.NODE_LOST}
 
 
@@ -64,31 +65,31 @@ GONE: Final = {EventKind.EXPIRED, EventKind.UNREGISTERED}
 
 
 class Event(NamedTuple):
-    """One of them, and how often it has repeated itself since."""
+    """A registration, call or system event in the history, with its repeat count."""
 
     kind: int
     at_ms: int
-    who: bytes  # user@domain: the phone, or who calls
-    other: bytes = b""  # who is called
-    source: bytes = b""  # the address, with its port
+    who: bytes  # user@domain of the phone or the caller
+    other: bytes = b""  # the callee
+    source: bytes = b""  # address and port
     call_id: bytes = b""
-    refuser: bytes = b""  # in the words of proxy/dialog/rejection_sources.py
-    phrase: bytes = b""  # of an answer, or a phone's User-Agent
+    refuser: bytes = b""  # source of the rejection, see proxy/dialog/rejection_sources.py
+    phrase: bytes = b""  # reason phrase, or the phone's User-Agent
     gateways: bytes = b""
-    number: bytes = b""  # as it was sent
+    number: bytes = b""  # the number as it was sent
     code: int = 0
-    duration_ms: int = 0  # of a call that was answered, or of a ban
+    duration_ms: int = 0  # of an answered call or a ban
     times: int = 1
-    until_s: int = 0  # after the first, the last repetition
+    until_s: int = 0  # seconds from the first occurrence to the last
     node: int = 0
-    account: bytes = b""  # of who calls, if `who` is another name of his
-    transferred_by: bytes = b""  # who has asked for a call by a transfer
+    account: bytes = b""  # the caller's account, if it differs from `who`
+    transferred_by: bytes = b""  # the transferor, if a transfer created the call
 
     def encode(self) -> bytes:
-        """As it travels and is kept."""
+        """Serialize the event for storage and replication."""
         texts = [each[:LONGEST] for each in self[2:10]]
         duration_ms = min(self.duration_ms, 0xFFFF_FFFF)
-        # behind the others, for versions before do not know them
+        # These fields come last because older versions do not know them.
         later = [self.account[:LONGEST], self.transferred_by[:LONGEST]]
         numbers = (self.kind, len(later[0]), self.code, self.node, len(later[1]), self.at_ms)
         fixed = FIXED.pack(*numbers, duration_ms, self.times, self.until_s, *map(len, texts))
@@ -96,7 +97,7 @@ class Event(NamedTuple):
 
     @classmethod
     def decode(cls, body: bytes) -> Event:
-        """What `encode` made; ShmError for anything else. What follows is a later version's."""
+        """Parse a serialized event, ignoring fields from newer versions; ShmError if truncated."""
         if len(body) < FIXED.size:
             raise ShmError("an event is cut off")
         kind, account, code, node, by, at_ms, *numbers = FIXED.unpack_from(body)
@@ -106,17 +107,17 @@ class Event(NamedTuple):
 
     @property
     def seconds(self) -> int:
-        """How long it took, or takes."""
+        """The duration of the call or ban in seconds."""
         return self.duration_ms // 1_000
 
     @property
     def last_ms(self) -> int:
-        """When it has happened last."""
+        """The time of the last occurrence, in wall-clock ms."""
         return self.at_ms + self.until_s * 1_000
 
     @property
     def thread(self) -> Thread:
-        """Which one it is on."""
+        """The category under which this event is listed."""
         if self.kind in TROUBLES or self.code not in NO_FAILURES:
             return Thread.FAILURES
         if self.refuser.startswith(OWN_LIMITS):
@@ -127,44 +128,45 @@ class Event(NamedTuple):
 
     @property
     def caller(self) -> bytes:
-        """Who calls, as a URI."""
+        """The caller as a SIP URI."""
         return b"sip:" + self.who
 
     @property
     def callee(self) -> bytes:
-        """Who is called, as a URI."""
+        """The callee as a SIP URI."""
         return b"sip:" + self.other
 
     @property
     def names(self) -> tuple[bytes, bytes, bytes, bytes]:
-        """What it is found by."""
+        """The search keys of the event: user, other party, source host and Call-ID."""
         return stem(self.who), stem(self.other), without_port(self.source), stem(self.call_id)
 
     @property
     def found_by(self) -> tuple[bytes, bytes, bytes, bytes]:
-        """The same where there is room for four: a user who has transferred a call, not his phone's
-        address.
+        """The four keys under which the event is indexed.
+
+        These are `names`, except that a transferring user replaces the source host.
         """
         who, other, source, call = self.names
         by = stem(self.transferred_by) if b"@" in self.transferred_by else source
         return who, other, by, call
 
     def is_about(self, text: bytes) -> bool:
-        """Whether somebody who asks for this means it."""
+        """Return True if the event matches a search for this user, number, address or Call-ID."""
         users = (self.who, self.other, self.account, self.transferred_by)
         if text in (*users, self.source, self.call_id):
             return True
         return b"@" not in text and stem(text) in (*self.names, *map(stem, users[2:]))
 
     def is_known_as(self, before: Event) -> bool:
-        """Whether it is that very event, told twice."""
+        """Return True if `before` is the very same event, reported twice."""
         is_same = self[:4] == before[:4] and self.call_id == before.call_id
-        if is_same and not self.call_id:  # several phones of a user may run out in one second
+        if is_same and not self.call_id:  # several contacts of a user may expire in one second
             is_same = self.names == before.names and self.phrase == before.phrase
-        return is_same and self.kind != EventKind.REFUSED  # those may come at the same moment
+        return is_same and self.kind != EventKind.REFUSED  # rejections can be simultaneous
 
     def repeats(self, before: Event) -> bool:
-        """Whether it is the same thing again; no call that was answered is."""
+        """Return True if this event is a recurrence of `before`. Answered calls never are."""
         return (
             (self.kind, self.who, self.other) == (before.kind, before.who, before.other)
             and without_port(self.source) == without_port(before.source)
@@ -175,12 +177,12 @@ class Event(NamedTuple):
 
 
 class History(EventFile):
-    """What has happened, found by who took part."""
+    """The file of registration and call events, searchable by participant."""
 
     def add(self, event: Event) -> bool:
-        """Keep an event; False if it is one that is known, or counts as a repetition of one."""
+        """Store an event; return False if it is a duplicate or was merged into an earlier one."""
         body = event.encode()
-        if len(body) >= FIXED.size + LONGEST:  # a text may have been cut
+        if len(body) >= FIXED.size + LONGEST:  # a text field may have been truncated
             event = Event.decode(body)
         earlier = self.earlier(event)
         if earlier is None:
@@ -198,7 +200,7 @@ class History(EventFile):
         return False
 
     def _string(self, position: int, thread: Thread) -> None:
-        """Put the event there on a thread; one whose writer dies before is not on it."""
+        """Link the event at `position` into a category list. A crash may leave it unlinked."""
         arena, head = self.ring.arena, HEADS_AT + 8 * thread
         before = arena.u64(head)
         if self.ring.has(before):
@@ -206,7 +208,7 @@ class History(EventFile):
         arena.put_u64(head, position)
 
     def latest(self, thread: Thread) -> Iterator[Event]:
-        """The events of a thread, the newest first."""
+        """Yield the events of a category, newest first."""
         arena = self.ring.arena
         position = arena.u64(HEADS_AT + 8 * thread)
         while self.ring.has(position):
@@ -220,7 +222,7 @@ class History(EventFile):
             position -= 8 * step
 
     def earlier(self, event: Event) -> tuple[int, Event] | None:
-        """The event that this one is, or repeats, and where it is."""
+        """Return the position and stored event that `event` duplicates or repeats, or None."""
         chain = self.bodies(bucket_of(event.names[0]))
         for position, body in islice(chain, LOOKED_AT + 1):
             before = Event.decode(body)
@@ -229,16 +231,16 @@ class History(EventFile):
         return None
 
     def take_over(self, before: Self) -> None:
-        """Keep what another file has."""
+        """Copy all events from the history file that this one replaces."""
         for event in before.events():
             self.add(event)
 
     def forget(self, before_ms: int, most: int) -> None:
-        """Take out what is older than that, at most so many events at a time."""
+        """Delete up to `most` events that last occurred before `before_ms`."""
         self.drop(lambda body: Event.decode(body).last_ms < before_ms, most)
 
     def find(self, text: bytes, most: int) -> list[Event]:
-        """The last events of a phone, a number, an address or a Call-ID, the newest first."""
+        """Return the latest events for a user, number, address or Call-ID, newest first."""
         found: list[Event] = []
         text = text[:LONGEST]
         for bucket in dict.fromkeys(map(bucket_of, (stem(text), without_port(text)))):
@@ -246,27 +248,27 @@ class History(EventFile):
         return sorted(found, key=lambda event: event.last_ms, reverse=True)[:most]
 
     def of_phone(self, who: bytes) -> Iterator[Event]:
-        """The events of user@domain, the newest first."""
+        """Yield the events of user@domain, newest first."""
         return self._about(bucket_of(stem(who)), who)
 
     def _about(self, bucket: int, text: bytes) -> Iterator[Event]:
-        has_domain = b"@" in text  # then it stands in the event as it is
+        has_domain = b"@" in text  # if so, it appears verbatim in the event
         for _, body in self.bodies(bucket):
             if (not has_domain or text in body) and (event := Event.decode(body)).is_about(text):
                 yield event
 
     def events(self) -> Iterator[Event]:
-        """All of them, the oldest first."""
+        """Yield all events, oldest first."""
         position = self.ring.oldest()
         while position and (body := self.ring.body(position)):
             yield Event.decode(body)
             position = self.ring.after(position)
 
     def numbers(self, end: bytes) -> Iterator[bytes]:
-        """The numbers at any domain that end in these digits, as user@domain.
+        """Yield user@domain for the numbers in any domain that end with the digits `end`.
 
-        The file is searched as it lies there, as quickly as memory is read. What stands before a
-        number may end in digits, too: so it is looked up.
+        The raw file is scanned, at memory speed. The bytes before a number may also be digits, so
+        each candidate is verified by a lookup.
         """
         ring, wanted = self.ring, end + b"@"
         runs = set()
@@ -283,7 +285,7 @@ class History(EventFile):
                 yield next((user for user in users if stem(user) == number), event.other)
 
     def reaches_back_to(self) -> int:
-        """Milliseconds since 1970 of the oldest event; 0: there is none."""
+        """Return the time of the oldest event in Unix ms, or 0 if there is none."""
         position = self.ring.oldest()
         body = self.ring.body(position) if position else b""
         return Event.decode(body).at_ms if body else 0

@@ -1,4 +1,4 @@
-"""All of a shared table, a part at a time: between two parts its reader can do something else."""
+"""Iterate over a shared table in batches, so the caller can do other work in between."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ Found = TypeVar("Found")
 def in_parts(
     read: Callable[[int, int], tuple[list[Found], int]], size: int
 ) -> Iterator[list[Found]]:
-    """What a table's scan() gives from a cursor on, or its due() at a time; `size` at once."""
+    """Yield batches from a cursor-based function such as `Table.scan`, `size` at a time."""
     cursor = 0
     while True:
         found, cursor = read(cursor, size)

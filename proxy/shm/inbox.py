@@ -1,26 +1,31 @@
-"""A worker's inbox: datagrams that other workers read off their sockets for it.
+"""A worker's inbox: a shared ring of the datagrams that other workers received for it.
 
-Many producers append under a robust lock, one consumer takes without. The head moves only when a
-message is complete, so a producer that dies leaves nothing; the next consumer goes on at the tail.
+Producers append under a robust lock, and the single consumer (the owner) reads without one. Storing
+the head commits a message, so a producer that dies leaves nothing to repair. The tail advances
+before a message is processed, so a message that crashes its worker is not read again. A new
+consumer continues at the tail.
 
-    4096 robust mutex · 4144 u64 head | 4160 u64 tail · 4168 u32 owner sleeps | 8192 ring (a power
-            of two)
-    message: u32 bytes taken (multiple of 8) · u16 listener · u16 address length · u32 length ·
-            u32 0 ·
-             u64 received_ns · address · data
+Layout, by byte offset:
 
-Head and tail count bytes and never wrap. A message is contiguous; `0xFFFFFFFF` in place of its
-first word says "on at the beginning of the ring". So does the owner who finds the ring empty beyond
-its first 128 KiB: those stay in the processor's cache, and the others take no memory until they are
-needed. A producer must not: what it skips counts as taken until the owner comes, and little room
-would be left while he is away. Who writes the head holds the mutex; the head's store is the commit,
-so a dead producer leaves nothing and there is nothing to repair. The tail moves before messages are
-worked on: one that kills its worker is not read again.
+- 4096: robust mutex
+- 4144: u64 head
+- 4160: u64 tail
+- 4168: u32 sleep state of the owner
+- 8192: the ring, whose size is a power of two
 
-Sleeping: the owner stores *sleeps*, fence, compares head and tail. A producer stores the head,
-fence, reads *sleeps*. One of them sees the other. Only the owner clears the word, so a producer
-killed before its wake-up delays the message until the next one or until the owner's own time
-limit, and no longer.
+A message has u32 total size (a multiple of 8), u16 listener, u16 address length, u32 data length,
+u32 0, u64 received_ns, the address and the data.
+
+Head and tail count bytes and never wrap. A message is contiguous; `0xFFFFFFFF` as its first word
+means "continue at the start of the ring". The owner also rewinds an empty ring once it is past the
+first 128 KiB, so that this part stays in the CPU cache and the rest uses no memory until needed.
+Producers must not rewind early: skipped bytes count as used until the owner reads again, which
+would leave little space while it is stalled.
+
+Wake-up protocol: the owner stores its sleep state, fences, and compares head and tail. A producer
+stores the head, fences, and reads the sleep state. At least one of them sees the other's store. The
+state is not cleared before the wake-up, so a producer killed at that point delays the message only
+until the next message or the owner's own timeout.
 """
 
 from __future__ import annotations
@@ -34,8 +39,8 @@ LAYOUT = "lock head | tail sleeping | ring: need listener address_length length 
 FULL = 0
 QUEUED = 1
 WAKE = 2
-SHORT_WAIT_NS = 500_000  # for the lock, with what its sender sends again
-LONG_WAIT_NS = 200_000_000  # a producer may hold it and have to wait for a processor itself
+SHORT_WAIT_NS = 500_000  # lock timeout for messages that the sender retransmits
+LONG_WAIT_NS = 200_000_000  # allows for a lock holder that has been descheduled
 
 _LOCK_AT = layout.HEADER_BYTES
 _HEAD_AT = _LOCK_AT + layout.BESIDE_LOCK
@@ -43,9 +48,9 @@ _TAIL_AT = _LOCK_AT + layout.LINE
 _SLEEPING_AT = _TAIL_AT + 8
 _RING_AT = 2 * layout.HEADER_BYTES
 _RECORD = 24
-_SKIP = 0xFFFFFFFF  # the ring's last bytes are too few for the next message
+_SKIP = 0xFFFFFFFF  # wrap marker: the next message did not fit at the end
 _EVEN = 0xFFFFFFFE
-_WARM = 1 << 17  # more than the largest message
+_WARM = 1 << 17  # larger than any message
 _FULL = FULL
 _QUEUED = QUEUED
 _WAKE = WAKE
@@ -54,21 +59,21 @@ _OWNER_DIED = OWNER_DIED
 
 
 class Inbox:
-    """One ring; positions are byte counts that never wrap, taken modulo its size."""
+    """A multi-producer, single-consumer message ring in shared memory."""
 
     def __init__(self, arena: Arena) -> None:
         self.arena = arena
         self.size = arena.size - _RING_AT
         self.damaged = 0
-        self.listener = 0  # of the message taken last
+        self.listener = 0  # metadata of the last message read
         self.sockaddr = b""
         self.received_ns = 0
-        self.behind = 0  # where the message after it begins
+        self.behind = 0  # position after that message
         arena.lock_wait_ns = SHORT_WAIT_NS
 
     @staticmethod
     def create(path: str | None = None, size: int = 4 * 1024 * 1024) -> Inbox:
-        """An empty ring of `size` bytes, a power of two; without a path it lives in the family."""
+        """Create an empty ring of `size` bytes (a power of two); anonymous if `path` is None."""
         if size < 4096 or size & (size - 1):
             raise ShmError(f"an inbox of {size} bytes is not possible: a power of two from 4096 on")
         total = _RING_AT + size
@@ -79,29 +84,33 @@ class Inbox:
 
     @staticmethod
     def attach(path: str) -> Inbox:
-        """The ring of an existing file, as its owner: the lock is made anew."""
+        """Open an existing inbox file exclusively and reinitialise its lock."""
         inbox = Inbox.over(Arena.own(path))
         inbox.arena.make_lock(_LOCK_AT)
         return inbox
 
     @staticmethod
     def over(arena: Arena) -> Inbox:
-        """The ring in a mapping that others use; nothing in it changes."""
+        """Return the inbox in an existing mapping, without modifying it."""
         header = layout.read(arena, KIND, LAYOUT)
         layout.refuse_if(arena, header.geometry[0] + _RING_AT != arena.size)
         return Inbox(arena)
 
     @staticmethod
     def join(path: str) -> Inbox:
-        """The ring of a file that somebody else made, to push into."""
+        """Open an inbox that another process created, in order to push messages."""
         return Inbox.over(Arena.join(path))
 
     def clear(self) -> None:
-        """Forget what is in it, while it has no owner."""
+        """Discard all queued messages. The inbox must have no consumer."""
         self.arena.put_u64(_TAIL_AT, self.arena.u64(_HEAD_AT))
 
     def push(self, listener: int, sockaddr: bytes, received_ns: int, data: bytes) -> int:
-        """FULL (or busy), QUEUED, or WAKE: queued for an owner who sleeps."""
+        """Append a message and return QUEUED, WAKE or FULL.
+
+        WAKE means that the message is queued and the owner must be woken. FULL also covers a lock
+        timeout.
+        """
         need = (_RECORD + len(sockaddr) + len(data) + 7) & ~7
         try:
             if self.arena.lock(_LOCK_AT):
@@ -114,13 +123,13 @@ class Inbox:
             self.arena.unlock(_LOCK_AT)
         if not queued:
             return _FULL
-        # The owner stores its flag, then reads the head; we stored the head, now read the flag:
-        # with both fences in between, at least one of us sees the other.
+        # The owner stores its flag and then reads the head. We stored the head and now read the
+        # flag. With a fence on both sides, at least one sees the other's store.
         self.arena.fence()
         return _WAKE if self.arena.u32(_SLEEPING_AT) & 1 else _QUEUED
 
     def insist(self, listener: int, sockaddr: bytes, received_ns: int, data: bytes) -> int:
-        """As push, after that was FULL, for what nobody sends again: only a full ring is one."""
+        """Retry `push` with a long lock timeout, for a message that is not retransmitted."""
         self.arena.lock_wait_ns = LONG_WAIT_NS
         try:
             return self.push(listener, sockaddr, received_ns, data)
@@ -140,18 +149,18 @@ class Inbox:
         if skip:
             self.arena.put_u32(at, _SKIP)
             at = _RING_AT
-        first = listener  # in C a shift is as wide as what it shifts
+        first = listener  # widen first: a C shift has the width of its operand
         length = len(sockaddr)
         self.arena.put_u64(at, first << 32 | need | length << 48)
         self.arena.put_u64(at + 8, len(data))
         self.arena.put_u64(at + 16, received_ns)
         self.arena.put(at + _RECORD, sockaddr)
         self.arena.put(at + _RECORD + length, data)
-        self.arena.put_u64(_HEAD_AT, head + skip + need)  # here the message begins to exist
+        self.arena.put_u64(_HEAD_AT, head + skip + need)  # commit point
         return True
 
     def pop(self, limit: int) -> list[tuple[int, bytes, int, bytes]]:
-        """Up to `limit` messages: listener, sockaddr, received_ns, data. The owner's alone."""
+        """Remove and return up to `limit` (listener, sockaddr, received_ns, data). Owner only."""
         taken: list[tuple[int, bytes, int, bytes]] = []
         while len(taken) < limit:
             data = self.take()
@@ -161,13 +170,19 @@ class Inbox:
         return taken
 
     def take(self) -> bytes | None:
-        """The next message, None when there is none; the rest of it is in `listener` and so on."""
+        """Remove and return the next message, or None if the inbox is empty.
+
+        Its metadata is left in `listener`, `sockaddr` and `received_ns`.
+        """
         data = self.peek()
         self.done()
         return data
 
     def peek(self) -> bytes | None:
-        """The same, but until `done` it stays: one that kills its reader is read again."""
+        """Return the next message without removing it, or None if the inbox is empty.
+
+        The message stays queued until `done`, so it is read again if the reader crashes.
+        """
         head = self.arena.u64(_HEAD_AT)
         tail = self.arena.u64(_TAIL_AT)
         while tail != head:
@@ -181,7 +196,7 @@ class Inbox:
             address_length = first >> 48
             length = self.arena.u32(at + 8)
             if need > left or _RECORD + address_length + length > need or need & 7:
-                self.damaged += 1  # only a stray store can do this; give up what is in the ring
+                self.damaged += 1  # memory corruption: discard the ring's contents
                 tail = head
                 break
             self.listener = first >> 32 & 0xFFFF
@@ -196,7 +211,7 @@ class Inbox:
         return None
 
     def _begin_anew(self, tail: int) -> int:
-        """Go on at the beginning of the ring, which is empty; where that is, or still the tail."""
+        """Rewind an empty ring to its start if possible; return the resulting tail position."""
         got = self.arena.try_lock(_LOCK_AT)
         if got == _BUSY:
             return tail
@@ -212,14 +227,14 @@ class Inbox:
         return tail
 
     def done(self) -> int:
-        """The message that was peeked at has been seen to."""
+        """Remove the message that `peek` returned."""
         self.arena.put_u64(_TAIL_AT, self.behind)
         return 0
 
     def announce_sleep(self) -> bool:
-        """Ask producers for a wake-up; False when there is something to pop instead.
+        """Ask producers for a wake-up; return False if there are messages to read instead.
 
-        Each sleep has an odd number of its own, and is over with the next.
+        Each sleep gets its own odd ID, and ends when the ID is incremented.
         """
         number = self.arena.u32(_SLEEPING_AT)
         self.arena.put_u32(_SLEEPING_AT, (number + 1) | 1)
@@ -230,29 +245,30 @@ class Inbox:
         return False
 
     def awake(self) -> int:
-        """No more wake-ups, please."""
+        """Cancel the owner's request to be woken."""
         self.arena.put_u32(_SLEEPING_AT, (self.arena.u32(_SLEEPING_AT) + 1) & _EVEN)
         return 0
 
     def sleep(self) -> int:
-        """The number of the sleep that its owner has to be woken from, 0 when there is none."""
+        """Return the ID of the owner's current sleep, or 0 if it needs no wake-up."""
         number = self.arena.u32(_SLEEPING_AT)
         return number if number & 1 else 0
 
     def woken(self, sleep: int) -> None:
-        """Its owner has been woken from this sleep: nobody need do it again, should it take long.
+        """Record that the owner has been woken from this sleep, to avoid duplicate wake-ups.
 
-        Said after the deed, by whoever may die in between; of a later sleep it says nothing.
+        Call this after sending the wake-up, because the caller may die in between. A later sleep is
+        not affected.
         """
         self.arena.swap_u32(_SLEEPING_AT, sleep, (sleep + 1) & _EVEN)
 
     @property
     def empty(self) -> bool:
-        """Nothing to pop."""
+        """True if no message is queued."""
         return self.arena.u64(_HEAD_AT) == self.arena.u64(_TAIL_AT)
 
     @property
     def used_bytes(self) -> int:
-        """How much of the ring is taken."""
-        tail = self.arena.u64(_TAIL_AT)  # first, or it may have passed the head that was read
+        """The number of bytes queued in the ring."""
+        tail = self.arena.u64(_TAIL_AT)  # read first, or it could overtake the head that was read
         return self.arena.u64(_HEAD_AT) - tail

@@ -1,28 +1,28 @@
-"""What every shared file begins with, and the byte offsets that more than one module needs.
+"""The common header of all shared files, and byte offsets that several modules use.
 
-A file that does not match exactly is refused with a
-sentence; the caller renames it and starts an empty one.
+Header layout, as offset (size):
 
-    0    8   `SIPHERD0`
-    8    4   version of this page: 1
-    16   16  kind: `location`, `dialog`, `profiles`, `inbox`, `slots`, `shards`, `places`, `kept`,
-             `changes`, `page`, `pipes`, `sources`
-    32   8   hash of the text that describes the layout of this kind
-    40   8   size of the file
-    48   8   created at
-    56   8   seed of the key hash
-    64   128 geometry: 16 words, see below
-    256  8   checksum of bytes 0-255, written last
-    512  4   1 = closed in good order
-    516  4   epoch: how often it was opened for use
-    528  48  boot id of the machine at that time
-    576  …   words of the kind; the header is 4096 bytes
+- 0 (8): the magic, `SIPHERD` and a zero byte
+- 8 (4): header version, 1
+- 16 (16): kind of file, such as `location`, `dialog`, `profiles` or `inbox`
+- 32 (8): hash of the layout description of this kind
+- 40 (8): file size
+- 48 (8): creation time
+- 56 (8): seed of the key hash
+- 64 (128): geometry, 16 words
+- 256 (8): checksum of bytes 0-255, written last
+- 512 (4): 1 after a clean shutdown
+- 516 (4): epoch, the number of times the file was opened for use
+- 528 (48): boot ID of the machine at that time
+- 576 to 4095: words specific to the kind of file
 
-A file is allocated whole when it is made (`posix_fallocate`), so a full file system refuses then
-and does not kill later (`SIGBUS`). Its owner, the supervisor, holds it with `flock`, and so do
-its children by inheritance: a second server is refused with a sentence, and so is one that comes
-while a child of the first still lives. A header that differs in anything is refused: the caller
-renames the file and starts an empty one. Nobody guesses.
+A file is fully allocated when it is created (`posix_fallocate`), so a full file system causes an
+error then rather than a `SIGBUS` later. The supervisor holds an `flock` on it, which its children
+inherit. A second server therefore fails to start while the first one, or any of its children, is
+alive.
+
+A file whose header does not match exactly is rejected with an explanation. The caller renames it
+and creates an empty one.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ from proxy.shm.arena import Arena, fold
 MAGIC: Final = b"SIPHERD\x00"
 VERSION: Final = 1
 HEADER_BYTES: Final = 4096
-LINE: Final = 64  # a cache line
+LINE: Final = 64
 
 # Header, fixed part (checksummed).
 _KIND: Final = 16
@@ -51,28 +51,28 @@ _CLEAN: Final = 512
 _EPOCH: Final = 516
 _BOOT_ID: Final = 528
 _BOOT_ID_BYTES: Final = 48
-OWN_WORDS: Final = 576  # from here the header belongs to the kind of file
+OWN_WORDS: Final = 576  # start of the header words specific to the kind of file
 
-# The words beside a lock, in its cache line.
+# Offset of the words that follow a lock in its cache line.
 BESIDE_LOCK: Final = 48
 
-# A slot of a table.
+# Field offsets within a table slot.
 GENERATION: Final = 0
 NEXT: Final = 4
 STATE: Final = 8
 CHECKSUM: Final = 12
-HASH: Final = 16  # from here the checksum covers everything
+HASH: Final = 16  # the checksum covers everything from here on
 PAYLOAD_LENGTH: Final = 20
 UNITS: Final = 24
 KEY_LENGTH: Final = 28
 EXPIRES_AT: Final = 32
 SLOT_HEADER: Final = 40
 
-FREE: Final = 0  # zero, so that a fresh page is free as it comes
+FREE: Final = 0  # zero, so that the slots of a new page are free
 CLAIMED: Final = 0x434C4149
 LIVE: Final = 0x4C495645
 
-NOBODY: Final = 1 << 24  # the units of a location record in which nothing is live
+NOBODY: Final = 1 << 24  # units of a location record that has only tombstones
 
 REF_SHIFT: Final = 5  # a reference is a file offset in units of 32 bytes
 PAGE_BYTES: Final = 65_536
@@ -90,11 +90,11 @@ TABLE_LAYOUT: Final = (
     f"line {LINE}: lock {BESIDE_LOCK} then epoch count units, or head"
 )
 _STRIPES: Final = 1_024
-_MIN_PAGES: Final = 32  # in files that exist; create() gives a table more
+_MIN_PAGES: Final = 32  # minimum for existing files; new tables get more
 
 
 class Header(NamedTuple):
-    """The fixed part of a file, and how it was left."""
+    """The parsed header of a shared file, including whether it was closed cleanly."""
 
     geometry: tuple[int, ...]
     seed: int
@@ -105,7 +105,7 @@ class Header(NamedTuple):
 
 
 class Loaded(NamedTuple):
-    """What attaching to a table found: records kept, dropped as damaged, slots taken back."""
+    """The result of table recovery: records kept, corrupt records dropped, slots freed."""
 
     records: int
     dropped: int
@@ -115,7 +115,7 @@ class Loaded(NamedTuple):
 
 
 class CheckReport(NamedTuple):
-    """What a check of a table file found."""
+    """The result of a consistency check of a table file."""
 
     kind: str
     records: int
@@ -130,11 +130,11 @@ class CheckReport(NamedTuple):
 
     @property
     def ok(self) -> bool:
-        """No damage, and every slot accounted for."""
+        """True if the table is undamaged and every slot is accounted for."""
         return not self.faults
 
     def figures(self) -> dict[str, int]:
-        """What there is, in an operator's words."""
+        """Return the table's statistics with labels for the operator."""
         found = {"records": self.records}
         if self.kind == "location":
             removed, contacts = divmod(self.units, NOBODY)
@@ -154,7 +154,7 @@ class CheckReport(NamedTuple):
 
 
 def plan_table(capacity: int, bytes_per_record: int) -> tuple[tuple[int, ...], int]:
-    """Where everything of a table lies, and the size of its file: at most the budget."""
+    """Compute a table's geometry and file size within `capacity * bytes_per_record` bytes."""
     buckets = 64
     while buckets < capacity:
         buckets *= 2
@@ -177,7 +177,7 @@ def plan_table(capacity: int, bytes_per_record: int) -> tuple[tuple[int, ...], i
 
 
 def allocate(path: str | None, size: int) -> Arena:
-    """Room for a new file; without a path it lives in the family's memory only."""
+    """Allocate a new shared file, or anonymous shared memory if `path` is None."""
     return Arena.anonymous(size) if path is None else Arena.create(path, size)
 
 
@@ -191,7 +191,7 @@ def write(
     boot_id: bytes = b"",
     created_at: int = 0,
 ) -> None:
-    """Begin a new file; the magic comes last, so that a half-made one is refused."""
+    """Write a new file's header. The magic comes last, so an incomplete file is rejected."""
     arena.put_u32(8, VERSION)
     arena.put(_KIND, kind.ljust(16, b"\0"))
     arena.put_u64(_LAYOUT, fold(layout.encode(), VERSION))
@@ -206,7 +206,7 @@ def write(
 
 
 def read(arena: Arena, kind: bytes, layout: str) -> Header:
-    """The header of an existing file, or a ShmError saying why it cannot be used."""
+    """Validate and return a file's header; raise ShmError with the reason if it is unusable."""
     path = arena.path
     if arena.size < HEADER_BYTES or arena.copy(0, 8) != MAGIC:
         raise ShmError(f"{path} is not a sipherd shared file")
@@ -232,18 +232,18 @@ def read(arena: Arena, kind: bytes, layout: str) -> Header:
 
 
 def refuse_if(arena: Arena, contradicts: bool) -> None:
-    """Refuse a file whose header, though sound, does not fit its size or this program."""
+    """Raise ShmError if `contradicts`: the header does not fit the file or this program."""
     if contradicts:
         raise ShmError(f"{arena.path} has a header that contradicts itself")
 
 
 def set_boot_id(arena: Arena, boot_id: bytes) -> None:
-    """Remember which run of the machine the file belongs to."""
+    """Store the machine's current boot ID in the header."""
     arena.put(_BOOT_ID, boot_id[:_BOOT_ID_BYTES].ljust(_BOOT_ID_BYTES, b"\0"))
 
 
 def set_clean(arena: Arena, clean: bool) -> None:
-    """Say whether everybody left in good order; opening a file for use counts its epoch up."""
+    """Set the clean-shutdown flag. Clearing it, on opening for use, increments the epoch."""
     arena.put_u32(_CLEAN, 1 if clean else 0)
     if not clean:
         arena.put_u32(_EPOCH, (arena.u32(_EPOCH) + 1) & 0xFFFFFFFF)

@@ -1,4 +1,4 @@
-"""The location table: address-of-record to the record of all its bindings."""
+"""The shared location table, which maps each AoR to one record with all its bindings."""
 
 from __future__ import annotations
 
@@ -11,16 +11,16 @@ _NOBODY = layout.NOBODY
 
 
 class LocationTable(FileTable):
-    """A table whose keys are AoRs and which expires in wall seconds.
+    """The shared table of registrations, keyed by AoR, with expiry in Unix seconds.
 
-    A record's units are its live bindings; NOBODY where there are only tombstones.
+    A record's units are its number of live bindings, or `layout.NOBODY` if it has only tombstones.
     """
 
     KIND = b"location"
     BYTES = 600
 
     def gauges(self) -> tuple[int, int]:
-        """How many AoRs have a live binding, and how many live bindings there are."""
+        """Return the number of AoRs with a live binding and the number of live bindings."""
         users = self.count
         contacts = 0
         for line in range(self.stripes_at, self.stripes_at + (self.stripe_mask + 1) * _LINE, _LINE):

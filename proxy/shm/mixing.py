@@ -1,4 +1,4 @@
-"""Hashes that are the same on every node and in every process: no seed, no secret."""
+"""Unkeyed hash functions that give the same result on every node and in every process."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import cython
 if not cython.compiled:
     from proxy.shm.words import get_u64
 
-# Compiled, a literal of more than 31 bits would be a Python number.
+# Cython would compile a literal over 31 bits to a Python int.
 _ALL = 0xFFFFFFFFFFFFFFFF
 _OFFSET = 0xCBF29CE484222325
 _PRIME = 0x100000001B3
@@ -16,7 +16,7 @@ _SECOND = 0xC4CEB9FE1A85EC53
 
 
 def mix(value: int) -> int:
-    """Every bit of a 64-bit number spread over all of it (MurmurHash3's end, a bijection)."""
+    """Mix the bits of a 64-bit integer with the MurmurHash3 finalizer, a bijection."""
     value ^= value >> 33
     value = value * _FIRST & _ALL
     value ^= value >> 33
@@ -25,12 +25,12 @@ def mix(value: int) -> int:
 
 
 def fnv1a(data: bytes, start: int) -> int:
-    """FNV-1a of 64 bits, its first value changed by `start`."""
+    """Return the 64-bit FNV-1a hash of `data`, with `start` XORed into the offset basis."""
     return fnv1a_part(data, 0, len(data), start)
 
 
 def fnv1a_part(p: bytes, at: int, end: int, start: int) -> int:
-    """The same of some bytes within others."""
+    """Return the 64-bit FNV-1a hash of `p[at:end]`, with `start` XORed into the offset basis."""
     value = _OFFSET ^ start
     while at < end:
         value = (value ^ p[at]) * _PRIME & _ALL
@@ -39,7 +39,7 @@ def fnv1a_part(p: bytes, at: int, end: int, start: int) -> int:
 
 
 def hash_words(data: bytes, at: int) -> int:
-    """A hash of the bytes from `at` on, taken eight at a time: of long ones, where FNV is slow."""
+    """Hash `data[at:]` eight bytes at a time, which is faster than FNV for long input."""
     p = data
     end = len(data)
     value = _OFFSET ^ (end - at)

@@ -1,6 +1,7 @@
-"""Lists of names and values in records: u8 length, name, u16 length, value, one after the other.
+"""Encoding of name-value lists in records: u8 name length, name, u16 length, value.
 
-A record's later fields are such a list. What a version does not know it keeps and passes on.
+Fields added to a record in later versions use this encoding. A version preserves and forwards the
+fields that it does not know.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ _draft = Draft()
 
 
 def pairs(blob: bytes) -> Pairs:
-    """Names and values of a list in the record; CorruptRecord when it is none."""
+    """Decode a name-value list; raise CorruptRecord if it is truncated."""
     found: Pairs = []
     i = 0
     while i < len(blob):
@@ -37,7 +38,7 @@ def pairs(blob: bytes) -> Pairs:
 
 
 def value_of(blob: bytes, name: bytes) -> bytes | None:
-    """What a list has under a name; None where that is not in it."""
+    """Return the value of `name` in an encoded name-value list, or None if it is absent."""
     p = blob
     at, end = 0, len(blob)
     while at < end:
@@ -52,7 +53,7 @@ def value_of(blob: bytes, name: bytes) -> bytes | None:
 
 
 def listed(some: Pairs) -> bytes:
-    """The opposite of `pairs`."""
+    """Encode (name, value) pairs as a name-value list."""
     draft = _draft
     draft.begin()
     for name, value in some:
@@ -68,7 +69,7 @@ def listed(some: Pairs) -> bytes:
 
 
 def pairs_in(payload: bytes, at: int, end: int, name_bytes: int, value_bytes: int) -> int:
-    """How many names with values there are in a list; -1 when it is none, or too much."""
+    """Count the pairs in an encoded list; return -1 if it is malformed or a field is too long."""
     p = payload
     count = 0
     while at < end:

@@ -1,7 +1,7 @@
-"""A word of 64 bits under each of a few names, which processes change by themselves.
+"""A small shared table of named 64-bit words that processes update without a lock.
 
-`words`: places of two words from 4096 on: u64 hash of the name · u64 its word. A name is entered by
-compare-and-swap, and stays until there is no free place for another.
+From offset 4096, each slot has the u64 hash of a name and its u64 word. A name is added by
+compare-and-swap, and stays until its slot is needed for another name.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ _PLACE: Final = 16
 
 
 class NamedWords:
-    """The words of one file."""
+    """A shared file of 64-bit words that are looked up by name."""
 
     def __init__(self, arena: Arena, places: int) -> None:
         self.arena = arena
@@ -28,29 +28,32 @@ class NamedWords:
 
     @staticmethod
     def create(path: str | None, places: int) -> NamedWords:
-        """No name yet."""
+        """Create an empty table with `places` slots."""
         arena = layout.allocate(path, _AT + places * _PLACE)
         layout.write(arena, KIND, LAYOUT, (places,))
         return NamedWords(arena, places)
 
     @staticmethod
     def over(arena: Arena) -> NamedWords:
-        """The words in a mapping that others use; nothing in it changes."""
+        """Return the table in an existing mapping, without modifying it."""
         places = layout.read(arena, KIND, LAYOUT).geometry[0]
         layout.refuse_if(arena, arena.size < _AT + places * _PLACE)
         return NamedWords(arena, places)
 
     def words(self) -> list[int]:
-        """Where each word is."""
+        """Return the offsets of the words in all slots."""
         return [at + 8 for at in self._names]
 
     def find(self, name: bytes) -> int:
-        """Where the word of a name is; 0: it has none."""
+        """Return the offset of the word for `name`, or 0 if the name has no slot."""
         wanted = _hash_of(name)
         return next((at + 8 for at in self._names if self.arena.u64(at) == wanted), 0)
 
     def enter(self, name: bytes, in_use: Collection[bytes] = ()) -> int:
-        """The same; it gets the first free place, or that of the least word of no name `in_use`."""
+        """Return the offset of the word for `name`, allocating a slot if needed.
+
+        If no slot is free, reuse the one with the smallest value whose name is not in `in_use`.
+        """
         arena = self.arena
         while not (found := self.find(name)):
             wanted, kept = _hash_of(name), {*map(_hash_of, in_use)}

@@ -1,31 +1,25 @@
-"""What each nonce has been used for: the request counts `nc` that were seen (RFC 7616 §3.4).
+"""Digest replay protection: the nonce counts (`nc`) seen for each nonce (RFC 7616 §3.4).
 
-A fixed number of sets, each with a robust lock and ten places. A nonce has its place in one set;
-when the set is full, the oldest nonce loses its place. Because nobody could tell any more what it
-has been used for, the set then remembers the time of the youngest nonce that lost a place: what
-is as old as that and unknown is answered as if it had expired, and the phone gets a new nonce.
+The table has a fixed number of sets, each with a robust lock and ten slots. A nonce belongs to one
+set. When the set is full, its oldest nonce is evicted and the set records that nonce's issue time.
+An unknown nonce that is at least as old is treated as expired, and the phone gets a new one.
 
-Any process may die between any two stores. The order of the stores is such that a nonce then has
-been used more often, never less often, than it was.
+If the clock is set back, all new nonces look older than the stored ones, and authentication would
+fail until the clock caught up. Entries more than a minute in the future are therefore discarded.
 
-When the clock is put back, every new nonce is older than all that is known here, and nobody could
-log in until it has caught up. So what lies more than a minute ahead is forgotten.
+The file `nonces.table` has a header with its creation time, followed by sets of 512 bytes. A set
+starts with a cache line that holds the lock, the issue time of the newest evicted nonce (u64 ms)
+and the number of nonces evicted while still valid (u64). Ten slots of 40 bytes follow:
 
-`nonces.table` holds what nonces were used for: a header with the time it was made, then sets of
-512 bytes. A set is a line with a robust lock, the time of the youngest nonce that has lost its
-place here (u64, ms) and how many did while they were good (u64), then ten places of 40 bytes:
+- 0: u64 serial (0: free); stored last for a new nonce and cleared first for an old one
+- 8: u64 issue time in ms
+- 16: u32 highest `nc` used
+- 20: u32 time of that use, in seconds
+- 24: u64 window: bit n is set if nc - 1 - n was used; all ones while `nc` is being raised
+- 32: u64 hash of the request that used `nc`, to recognise its retransmissions
 
-    0   u64 serial 0: free; the last to be stored of a new one, the first to be cleared of an old
-                   one
-    8   u64 issued ms
-    16  u32 nc     the highest that was used
-    20  u32 used   when, in seconds
-    24  u64 window bit n: nc - 1 - n was used; all ones while `nc` moves up
-    32  u64 twin   hash of the request that brought `nc`, by which a retransmission is known
-
-Whoever dies between two of these stores leaves a nonce that has been used more often than it was:
-a phone is asked once more. Unknown nonces as old as the youngest that lost its place count as
-used.
+The stores are ordered so that a crash can only make a nonce look more used than it was. The phone
+is then challenged once more.
 """
 
 from __future__ import annotations
@@ -41,7 +35,7 @@ PLACES = 10
 ACCEPTED = 0
 REPLAYED = 1
 FORGOTTEN = 2
-EVICTING = 3  # accepted, and another nonce of its set has lost its place
+EVICTING = 3  # accepted, and a valid nonce of the same set was evicted
 REPEAT_SECONDS = 32  # RFC 3261 §17: no request is retransmitted for longer than 64*T1
 
 _SETS_AT = layout.HEADER_BYTES
@@ -51,17 +45,17 @@ _EVICTED = layout.BESIDE_LOCK + 8
 _PLACES_AT = layout.LINE
 _PLACE = 40
 _PLACES = PLACES
-# A place.
+# Field offsets within a slot.
 _ISSUED = 8
 _NC = 16
 _USED = 20
 _WINDOW = 24  # bit n: nc - 1 - n was seen
-_TWIN = 32  # hash of the whole request that brought `nc`
-_BORN_AT = layout.OWN_WORDS  # the header's own word
+_TWIN = 32  # hash of the whole request that used `nc`
+_BORN_AT = layout.OWN_WORDS  # creation time of the table, in the header
 _ALL = 0xFFFFFFFFFFFFFFFF
 _TOP = 0xFFFFFFFF
 _ONE = 1
-_AHEAD_S = 60  # more than a sibling's clock leads, or a worker's lags
+_AHEAD_S = 60  # more than the clock skew of a peer node or a worker
 _REPEAT = REPEAT_SECONDS
 _ACCEPTED = ACCEPTED
 _REPLAYED = REPLAYED
@@ -70,7 +64,7 @@ _EVICTING = EVICTING
 
 
 class Uses(NamedTuple):
-    """What one nonce has been used for, as another node may be told."""
+    """The usage state of one nonce, in a form that can be sent to another node."""
 
     serial: int
     issued_ms: int
@@ -79,7 +73,7 @@ class Uses(NamedTuple):
 
 
 class NonceTable:
-    """The places of all nonces in use."""
+    """The shared table of used nonce counts, for digest replay protection."""
 
     def __init__(self, arena: Arena, sets: int, lifetime_ms: int) -> None:
         self.arena = arena
@@ -90,7 +84,7 @@ class NonceTable:
 
     @staticmethod
     def create(path: str | None, nonces: int, lifetime_ms: int, now_ms: int) -> NonceTable:
-        """Empty places for `nonces` or more; every nonce made before `now_ms` counts as used."""
+        """Create a table for at least `nonces`. Nonces issued before `now_ms` count as used."""
         sets = 1
         while sets * PLACES < nonces:
             sets *= 2
@@ -104,7 +98,7 @@ class NonceTable:
 
     @staticmethod
     def attach(path: str) -> NonceTable:
-        """The places of an existing file, as its owner: the locks are made anew."""
+        """Open an existing nonce table exclusively and reinitialise its locks."""
         table = NonceTable.over(Arena.own(path))
         for index in range(table.set_mask + 1):
             table.arena.make_lock(_SETS_AT + index * _SET)
@@ -112,7 +106,7 @@ class NonceTable:
 
     @staticmethod
     def over(arena: Arena) -> NonceTable:
-        """The places in a mapping that others use; nothing in it changes."""
+        """Return the nonce table in an existing mapping, without modifying it."""
         header = layout.read(arena, KIND, LAYOUT)
         sets = header.geometry[0]
         layout.refuse_if(
@@ -121,9 +115,10 @@ class NonceTable:
         return NonceTable(arena, sets, header.geometry[1])
 
     def use(self, serial: int, issued_ms: int, nc: int, twin: int, now_s: int) -> int:
-        """Note one use of a nonce: ACCEPTED or EVICTING, or why it may not be.
+        """Record a use of a nonce; return ACCEPTED, EVICTING, REPLAYED or FORGOTTEN.
 
-        The same request again (`twin` says so) within the time of retransmissions is accepted.
+        The first two mean success. A retransmission, recognised by the request hash `twin`, is
+        accepted for 64*T1.
         """
         if issued_ms < self.born_ms and issued_ms < self._born_by(now_s):
             return _FORGOTTEN_NONCE
@@ -139,7 +134,7 @@ class NonceTable:
             self.arena.unlock(set_at)
 
     def uses(self, serial: int) -> Uses | None:
-        """What a nonce has been used for; None when it has no place."""
+        """Return the usage state of a nonce, or None if it is not in the table."""
         set_at = self._set_at(serial)
         self._acquire(set_at)
         try:
@@ -153,12 +148,12 @@ class NonceTable:
 
     @property
     def capacity(self) -> int:
-        """How many nonces have a place at most."""
+        """The maximum number of nonces that the table can hold."""
         return (self.set_mask + 1) * PLACES
 
     @property
     def count(self) -> int:
-        """How many places are taken, by nonces that may have expired."""
+        """The number of occupied slots, including those of expired nonces."""
         taken = 0
         for index in range(self.set_mask + 1):
             first = _SETS_AT + index * _SET + _PLACES_AT
@@ -168,29 +163,29 @@ class NonceTable:
 
     @property
     def evicted(self) -> int:
-        """How many nonces have lost their place."""
+        """The number of nonces that were evicted while still valid."""
         ends = range(_SETS_AT, _SETS_AT + (self.set_mask + 1) * _SET, _SET)
         return sum(self.arena.u64(at + _EVICTED) for at in ends)
 
     def close(self) -> None:
-        """Unmap."""
+        """Unmap the table."""
         self.arena.close()
 
     def _born_by(self, now_s: int) -> int:
-        """When the table was made; 0 for good, once that has been found to be in the future."""
+        """Return the table's creation time in ms, reset to 0 if it is in the future."""
         if self.born_ms > (now_s + _AHEAD_S) * 1000:
             self.arena.put_u64(_BORN_AT, 0)
         self.born_ms = self.arena.u64(_BORN_AT)
         return self.born_ms
 
-    # -- inside, the set's lock held ---------------------------------------------------------------
+    # -- internals, called with the set's lock held ------------------------------------------------
 
     def _set_at(self, serial: int) -> int:
         return _SETS_AT + (serial & self.set_mask) * _SET
 
     def _acquire(self, set_at: int) -> int:
         if self.arena.lock(set_at):
-            self.arena.adopt(set_at)  # its holder left a nonce used too often, never too little
+            self.arena.adopt(set_at)  # no repair needed: a crash can only overcount uses
         return 0
 
     def _find(self, set_at: int, serial: int) -> int:
@@ -224,7 +219,7 @@ class NonceTable:
         return _ACCEPTED
 
     def _advance(self, at: int, last: int, nc: int) -> int:
-        """Make `nc` the highest; whoever dies in between leaves everything below it as seen."""
+        """Raise the highest nonce count to `nc`. A crash midway marks all lower counts as used."""
         ahead = nc - last
         window = self.arena.u64(at + _WINDOW)
         shifted = (window << ahead) & _ALL if ahead < 64 else 0
@@ -245,11 +240,11 @@ class NonceTable:
         evicting = self.arena.u64(at) != 0
         if evicting:
             issued = self.arena.u64(at + _ISSUED)
-            if issued >= issued_ms:  # it would itself be the one to lose its place
+            if issued >= issued_ms:  # the new nonce would be the one evicted
                 return _FORGOTTEN_NONCE
-            self.arena.put_u64(set_at + _FORGOTTEN, issued)  # later than the one before
-            self.arena.put_u64(at, 0)  # here the old one loses its place
-            evicting = issued + self.lifetime_ms > now_s * 1000  # else nobody misses it
+            self.arena.put_u64(set_at + _FORGOTTEN, issued)  # always later than the previous value
+            self.arena.put_u64(at, 0)  # evicts the old nonce
+            evicting = issued + self.lifetime_ms > now_s * 1000  # an expired nonce does not count
             if evicting:
                 self.arena.put_u64(set_at + _EVICTED, self.arena.u64(set_at + _EVICTED) + 1)
         self.arena.put_u64(at + _ISSUED, issued_ms)
@@ -257,7 +252,7 @@ class NonceTable:
         self.arena.put_u32(at + _USED, now_s & _TOP)
         self.arena.put_u64(at + _WINDOW, 0)
         self.arena.put_u64(at + _TWIN, twin)
-        self.arena.put_u64(at, serial)  # here the new one has been used
+        self.arena.put_u64(at, serial)  # commit point
         return _EVICTING if evicting else _ACCEPTED
 
     def _forget_future(self, set_at: int, now_s: int) -> None:
@@ -270,7 +265,7 @@ class NonceTable:
                 self.arena.put_u64(at, 0)
 
     def _oldest(self, set_at: int) -> int:
-        """A free place, else that of the nonce that was issued first."""
+        """Return the offset of a free slot in the set, or else of its oldest nonce."""
         found = at = set_at + _PLACES_AT
         for _ in range(_PLACES):
             if self.arena.u64(at) == 0:

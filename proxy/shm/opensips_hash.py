@@ -1,4 +1,4 @@
-"""The hash by which OpenSIPS sorts its tables; parts of it are in the numbers of its rows."""
+"""OpenSIPS' table hash, which is part of the row IDs in its database tables."""
 
 from __future__ import annotations
 
@@ -12,11 +12,11 @@ if not cython.compiled:
 LOW = 0xFFFFFFFF
 HALF = 0x7FFFFFFF
 TOP = 0x80000000
-SPREAD = 0x9E3779B1  # odd, so that no two numbers become one
+SPREAD = 0x9E3779B1  # odd, so the multiplication is a bijection
 
 
 def opensips_hash(data: bytes) -> int:
-    """Its `core_hash`, 32 bits."""
+    """Return OpenSIPS' 32-bit `core_hash` of `data`."""
     p = data
     size = len(data)
     value = at = 0
@@ -24,17 +24,18 @@ def opensips_hash(data: bytes) -> int:
         word = 0
         end = at + 4 if at + 4 < size else size
         while at < end:
-            word = (word << 8) + p[at] - (p[at] >> 7 << 8) & LOW  # a char has a sign there
+            word = (word << 8) + p[at] - (p[at] >> 7 << 8) & LOW  # char is signed in OpenSIPS
             at += 1
         value = value + (word ^ word >> 3) & LOW
     return value + (value >> 11) + (value >> 13) + (value >> 23) & LOW
 
 
 def opensips_did(did: bytes, call_id: bytes, size: int) -> bytes:
-    """The 16 bytes of a did, its number OpenSIPS' `dlg_id`: where it sorts a call to, and 31 bits.
+    """Return a 16-byte dialog ID whose first 8 bytes are a valid OpenSIPS `dlg_id`.
 
-    These are spread, for two nodes may write into one table, and both count. The top bit tells such
-    a number from those of 0.1.0.
+    The `dlg_id` consists of the call's hash bucket and 31 more bits. Those bits are scrambled
+    because two nodes with their own counters may write to one table. The top bit distinguishes this
+    format from that of 0.1.0.
     """
     low = fnv1a_part(did, 8, 14, 0) + get_u64(did, 0) * SPREAD & HALF
     made = bytearray(did)
@@ -44,9 +45,10 @@ def opensips_did(did: bytes, call_id: bytes, size: int) -> bytes:
 
 
 def shared_did(did: bytes, name: int) -> bytes:
-    """The did with a number that every node gives a call with the same `name`, if OpenSIPS' form.
+    """Return the dialog ID with its low 31 bits replaced by `name`, which all nodes share.
 
-    So two nodes may take one INVITE for theirs: a call finds either's record by the did it has.
+    If two nodes both handle one INVITE, its dialog ID then finds the record of either node. An ID
+    that is not in OpenSIPS format is returned unchanged.
     """
     if not did[7] & 0x80:
         return did

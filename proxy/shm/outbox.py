@@ -1,12 +1,11 @@
-"""Events on their way to somebody who may be away: a ring in a file, read in its order.
+"""A persistent ring of events that await in-order delivery to a receiver that may be down.
 
-The writer numbers them. Who delivers them notes the last number that was accepted, in the file as
-well, so either of them may be killed at any time. An event that is overwritten before it was
-accepted is lost, and the numbers say how many are.
+The writer numbers the events. The delivering process stores the last accepted number in the same
+file, so either process can be killed at any time. An event that is overwritten before it is
+accepted is lost, and the gap in the numbers shows how many were lost.
 
-    600 u64 the last number that was accepted · 608 u64 a time, for the writer · 616 u64 the last
-            number that there is
-    an event: u64 its number · its id · its text
+Header words: at 600, the last accepted number; at 608, a timestamp for the writer; at 616, the
+newest number (all u64). An event consists of its u64 number, its ID and its text.
 """
 
 from __future__ import annotations
@@ -20,7 +19,7 @@ from proxy.shm.event_file import EventFile
 from proxy.shm.event_ring import EventRing, bucket_of
 
 ID_BYTES: Final = 32
-_LAST_AT: Final = layout.OWN_WORDS + 16  # the ring's own word
+_LAST_AT: Final = layout.OWN_WORDS + 16  # maintained by the ring
 _ACCEPTED_AT: Final = layout.OWN_WORDS + 24
 _TIME_AT: Final = layout.OWN_WORDS + 32
 _NEWEST_AT: Final = layout.OWN_WORDS + 40
@@ -28,7 +27,7 @@ _NUMBER: Final = 8
 
 
 class Waiting(NamedTuple):
-    """An event that has not been accepted yet."""
+    """An outbox event that the receiver has not accepted yet."""
 
     number: int
     id: bytes
@@ -36,16 +35,16 @@ class Waiting(NamedTuple):
 
 
 class Outbox(EventFile):
-    """The file, for its writer or for who delivers."""
+    """A persistent queue of outgoing events, opened by its writer or the delivering process."""
 
     def __init__(self, ring: EventRing) -> None:
         super().__init__(ring)
-        self._read_at = 0  # where the event is that was read last; 0: from the oldest on
-        self.last = 0  # the number of the newest event; known to the writer
+        self._read_at = 0  # position of the last event read; 0: start at the oldest
+        self.last = 0  # number of the newest event; valid only in the writer
 
     @classmethod
     def own(cls, path: str) -> Self:
-        """To write to; ShmError while somebody else does, or if it is none."""
+        """Open the outbox for writing; raise ShmError if it is invalid or has a writer."""
         outbox = super().own(path)
         outbox.last = outbox.accepted
         for _, event in outbox._events(outbox.ring.oldest()):
@@ -54,7 +53,7 @@ class Outbox(EventFile):
 
     @property
     def accepted(self) -> int:
-        """The number of the last event that somebody has taken."""
+        """The number of the last event that the receiver accepted."""
         return self.ring.arena.u64(_ACCEPTED_AT)
 
     @accepted.setter
@@ -63,12 +62,12 @@ class Outbox(EventFile):
 
     @property
     def backlog(self) -> int:
-        """How many events have not been accepted yet."""
+        """The number of events that have not been accepted yet."""
         return max(0, self.ring.arena.u64(_NEWEST_AT) - self.accepted)
 
     @property
     def time_ms(self) -> int:
-        """Up to when its writer has seen everything."""
+        """The wall-clock time in ms up to which the writer has processed all events."""
         return self.ring.arena.u64(_TIME_AT)
 
     @time_ms.setter
@@ -76,7 +75,7 @@ class Outbox(EventFile):
         self.ring.arena.put_u64(_TIME_AT, wall_ms)
 
     def add(self, event_id: bytes, text: bytes) -> bool:
-        """Append an event; False if one with its id is there."""
+        """Append an event; return False if the outbox already has one with this ID."""
         ring, bucket = self.ring, bucket_of(event_id)
         position = ring.newest(bucket)
         while ring.has(position):
@@ -87,7 +86,7 @@ class Outbox(EventFile):
         return True
 
     def take_over(self, before: Self) -> None:
-        """Go on where another file ended."""
+        """Copy the pending events and the delivery state from the outbox that this one replaces."""
         self.last = self.accepted = before.accepted
         self.time_ms = before.time_ms
         for event in before.waiting(before.last):
@@ -101,7 +100,7 @@ class Outbox(EventFile):
         self.ring.arena.put_u64(_NEWEST_AT, event.number)
 
     def waiting(self, most: int) -> list[Waiting]:
-        """The next events that nobody has accepted, in their order."""
+        """Return up to `most` of the events not yet accepted, oldest first."""
         accepted = self.accepted
         at = self._read_at if self.ring.has(self._read_at) else self.ring.oldest()
         found: list[Waiting] = []
@@ -115,11 +114,11 @@ class Outbox(EventFile):
         return found
 
     def newest(self) -> list[Waiting]:
-        """The newest event; none while another is just being added."""
+        """Return a list with the newest event, or an empty list while one is being appended."""
         return [event for _, event in islice(self._events(self.ring.arena.u64(_LAST_AT)), 1)]
 
     def _events(self, position: int) -> Iterator[tuple[int, Waiting]]:
-        """The events from there on; none any more as soon as the writer has overtaken."""
+        """Yield (position, event) from `position` on, stopping if the writer overwrites them."""
         ring = self.ring
         while position and (body := ring.body(position)):
             number = int.from_bytes(body[:_NUMBER], "little")

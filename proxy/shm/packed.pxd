@@ -1,6 +1,7 @@
-"""words.py for compiled code: the same numbers in the same bytes, without a call.
+"""Inline C versions of the integer accessors in words.py, for compiled modules.
 
-Each is one load or store of a machine that keeps numbers as the files and frames do.
+Each is a single load or store, which assumes that the machine has the byte order of the files and
+frames.
 """
 
 from libc.stdint cimport uint16_t, uint32_t, uint64_t

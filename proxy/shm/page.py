@@ -1,4 +1,4 @@
-"""One text that one process writes and any may read: short, whole or not at all."""
+"""A short byte string in shared memory, replaced atomically by one writer and read by all."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ _TRIES: Final = 10
 
 
 class Page:
-    """The text lies in two halves by turns, so that a reader is only disturbed by two writes."""
+    """A double-buffered shared byte string. Only two concurrent writes can disturb a read."""
 
     def __init__(self, arena: Arena) -> None:
         self.arena = arena
@@ -26,24 +26,24 @@ class Page:
 
     @staticmethod
     def create(path: str | None = None, size: int = SIZE) -> Page:
-        """An empty page for a text of less than half its size; without a path in the family."""
+        """Create an empty page for a text under half of `size`; anonymous if `path` is None."""
         arena = layout.allocate(path, size)
         layout.write(arena, KIND, LAYOUT, (size,))
         return Page(arena)
 
     @staticmethod
     def over(arena: Arena) -> Page:
-        """The page in a mapping that others use; nothing in it changes."""
+        """Return the page in an existing mapping, without modifying it."""
         layout.refuse_if(arena, layout.read(arena, KIND, LAYOUT).geometry[0] != arena.size)
         return Page(arena)
 
     @property
     def serial(self) -> int:
-        """Another number whenever the text is another; 0 before the first write."""
+        """A counter that changes with every write; 0 before the first write."""
         return self.arena.u32(_TURN)
 
     def write(self, text: bytes) -> None:
-        """Replace the text; its one writer's alone."""
+        """Replace the text atomically. Only one process may write."""
         if len(text) > self.half - 16:
             raise ShmError(f"a page holds at most {self.half - 16} bytes, not {len(text)}")
         serial = (self.arena.u32(_TURN) + 1) & 0xFFFFFFFF
@@ -51,10 +51,10 @@ class Page:
         self.arena.put_u32(at, len(text))
         self.arena.put_u64(at + 8, fold(text, serial))
         self.arena.put(at + 16, text)
-        self.arena.put_u32(_TURN, serial)  # here the new text begins to hold
+        self.arena.put_u32(_TURN, serial)  # commit point
 
     def read(self) -> bytes:
-        """The text; empty before the first write."""
+        """Return the current text, or b"" before the first write."""
         for _ in range(_TRIES):
             serial = self.arena.u32(_TURN)
             at = _HALVES + (serial & 1) * self.half

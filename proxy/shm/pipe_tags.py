@@ -1,4 +1,4 @@
-"""Keeping searches for pipes short: one for a name that has none ends at the first tag of 0."""
+"""Cleanup of deleted tags in the pipe hash index, which keeps failed lookups short."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from proxy.limits import bounds
 from proxy.shm import pipe_layout
 from proxy.shm.arena import Arena
 
-_LOW = 0xFFFFFFFF  # a literal as large would be a Python number when compiled
+_LOW = 0xFFFFFFFF  # Cython would compile a literal this large to a Python int
 _NAME_BYTES = bounds.PIPE_NAME_BYTES
 _TAGS = pipe_layout.TAGS
 _NAME_LENGTH = pipe_layout.NAME_LENGTH
@@ -14,7 +14,7 @@ _NAME = pipe_layout.NAME
 
 
 class PipeTags:
-    """The tags of a table of pipes, for who holds its lock."""
+    """The hash index of a pipe table. The caller must hold the table's lock."""
 
     def __init__(self, arena: Arena, tags: int, entries_at: int, stride: int, seed: int) -> None:
         self._arena = arena
@@ -25,11 +25,11 @@ class PipeTags:
         self._seed = seed
 
     def tidy(self, index: int) -> int:
-        """Make 0 of the tags up to `index` whose pipes are gone, unless a search has to pass them.
+        """Zero the deleted tags up to `index`, except those on the probe path of a live pipe.
 
-        No tag moves, so who looks for a pipe meanwhile finds it.
+        No tag moves, so concurrent lookups still succeed.
         """
-        passed = 0  # so many tags, from `index` back, are on the way to a pipe
+        passed = 0  # tags, from `index` backwards, that are on a probe path
         for step in range(1, self._mask + 1):
             at = (index + step) & self._mask
             if self._arena.u64(_TAGS + 8 * at) == 0:
@@ -46,7 +46,7 @@ class PipeTags:
         return 0
 
     def _way_to(self, index: int) -> int:
-        """How many tags are looked at to find the pipe of this one; 0 when it has none."""
+        """Return the number of probes that reach the pipe at tag `index`; 0 if it has no pipe."""
         number = self._arena.u64(_TAGS + 8 * index) & _LOW
         if not 0 < number <= self._capacity:
             return 0

@@ -1,4 +1,4 @@
-"""Pipes seen from outside the packet path: lists, samples of the load, and other nodes' counts."""
+"""Rate limit pipe operations outside the packet path: listing, load samples, peer counts."""
 
 from __future__ import annotations
 
@@ -12,12 +12,12 @@ from proxy.shm.pipes import Pipes
 _LOW: Final = 0xFFFFFFFF
 _WORD: Final = 0xFFFFFFFFFFFFFFFF
 _MILLION: Final = 1_000_000
-TENTH_MS: Final = 100  # a remote count's age is kept in tenths of a second
+TENTH_MS: Final = 100  # the age of a peer's count is stored in tenths of a second
 REMOTE_TENTHS: Final = 100
 
 
 class Pipe(NamedTuple):
-    """One pipe as it stands; `counter` is what this node admitted of late."""
+    """A snapshot of one rate limit pipe; `counter` is what this node admitted recently."""
 
     name: bytes
     algorithm: int
@@ -28,7 +28,7 @@ class Pipe(NamedTuple):
 
 
 class Dump(NamedTuple):
-    """Everything about a pipe: slots of its window (SBT), and the other nodes' counts by node."""
+    """A pipe's snapshot with its SBT window slots and the counts of peer nodes."""
 
     pipe: Pipe
     slots: list[int]
@@ -50,7 +50,7 @@ def _pipe_at(pipes: Pipes, entry: int, now_ms: int) -> Pipe:
 
 
 def declare(pipes: Pipes, name: bytes, limit: int, algorithm: int, now_ms: int) -> bool:
-    """Make a pipe that is listed from the beginning and never expires; False: no room."""
+    """Create a preconfigured pipe that never expires; return False if the table is full."""
     entry = pipes.make(name, limit, algorithm, now_ms)
     if entry:
         pipes.arena.put_u32(entry + at.DECLARED, 1)
@@ -60,7 +60,7 @@ def declare(pipes: Pipes, name: bytes, limit: int, algorithm: int, now_ms: int) 
 
 
 def listing(pipes: Pipes, now_ms: int, algorithm: int | None = None) -> list[Pipe]:
-    """All pipes, or all of one algorithm, by name."""
+    """Return all pipes, or those with one algorithm, sorted by name."""
     return sorted(
         _pipe_at(pipes, entry, now_ms)
         for entry in pipes.entries()
@@ -69,12 +69,12 @@ def listing(pipes: Pipes, now_ms: int, algorithm: int | None = None) -> list[Pip
 
 
 def exists(pipes: Pipes, algorithm: int) -> bool:
-    """Whether there is any pipe of an algorithm."""
+    """Return True if any pipe uses this algorithm."""
     return any(pipes.arena.u32(entry + at.ALGORITHM) == algorithm for entry in pipes.entries())
 
 
 def dump(pipes: Pipes, name: bytes, now_ms: int) -> Dump | None:
-    """One pipe, or None."""
+    """Return the full state of the named pipe, or None if it does not exist."""
     entry = pipes.find(name)
     if not entry:
         return None
@@ -86,7 +86,7 @@ def dump(pipes: Pipes, name: bytes, now_ms: int) -> Dump | None:
 
 
 def _slots(pipes: Pipes, entry: int, now_ms: int) -> list[int]:
-    """The counts of the window, slot by slot, the oldest first."""
+    """Return the count of each slot in a pipe's window, oldest first."""
     timing = pipes.timing
     newest = now_ms // timing.slot_period
     counts = []
@@ -97,7 +97,7 @@ def _slots(pipes: Pipes, entry: int, now_ms: int) -> list[int]:
 
 
 def reset(pipes: Pipes, name: bytes) -> bool:
-    """Count a pipe from zero again; other nodes' counts stay. False: there is none."""
+    """Reset a pipe's local counts, but not those of peers; return False if it does not exist."""
     entry = pipes.find(name)
     if not entry:
         return False
@@ -112,38 +112,38 @@ def reset(pipes: Pipes, name: bytes) -> bool:
 
 
 def sample(pipes: Pipes, load: float, waiting: int, now_ms: int) -> None:
-    """Say how busy the machine is (0 to 1) and how many bytes wait in receive queues."""
+    """Store the CPU load (0 to 1) and the number of bytes waiting in receive queues."""
     pipes.arena.put_u64(at.LOAD, round(load * 10_000))
     pipes.arena.put_u64(at.WAITING, waiting)
     pipes.arena.put_u64(at.SAMPLED_AT, max(now_ms, 1))
 
 
 def gains(pipes: Pipes) -> Gains:
-    """The gains of FEEDBACK's controller."""
+    """Return the gains of the FEEDBACK controller."""
     words = (pipes.arena.u64(at.GAINS + 8 * place) for place in range(3))
     return Gains(*((word - (word >> 63 << 64)) / _MILLION for word in words))
 
 
 def set_gains(pipes: Pipes, chosen: Gains) -> None:
-    """Change the gains for all processes."""
+    """Set the gains of the FEEDBACK controller for all processes."""
     for place, gain in enumerate(chosen):
         pipes.arena.put_u64(at.GAINS + 8 * place, round(gain * _MILLION) & _WORD)
 
 
 def set_drop_rate(pipes: Pipes, name: bytes, drop_rate: int) -> None:
-    """Let a FEEDBACK pipe refuse this share, in hundredths of a percent."""
+    """Set the fraction of requests that a FEEDBACK pipe rejects, in hundredths of a percent."""
     entry = pipes.find(name)
     if entry:
         pipes.arena.put_u32(entry + at.DROP_RATE, drop_rate)
 
 
-# -- other nodes ----------------------------------------------------------------------------------
+# -- peer nodes -----------------------------------------------------------------------------------
 
 
 def own_counts(pipes: Pipes, now_ms: int) -> list[tuple[bytes, int]]:
-    """(name, count) of every pipe that has let anything pass of late, on this node alone.
+    """Return (name, local count) for every pipe that has recently admitted requests.
 
-    Absolute values: who hears one twice or misses one is right again with the next.
+    The counts are absolute, so a duplicated or lost report is corrected by the next one.
     """
     found = []
     for entry in pipes.busy(now_ms):
@@ -162,11 +162,11 @@ def accept(
     count: int,
     now_ms: int,
 ) -> bool:
-    """Take another node's count of a pipe in the place of the one it gave before.
+    """Store a peer node's count for a pipe, replacing its previous count.
 
-    It counts for ten seconds unless it is told again. Of two incarnations of a node the higher one
-    is heard. Up to eight other nodes per pipe; False for one more, for an older incarnation, and
-    for a pipe that nobody has asked for here. For one process alone: the clusterer.
+    The count is valid for ten seconds. Return False if the pipe does not exist locally, already has
+    counts from eight peers, or has a count from a newer incarnation of this node. Only the
+    clusterer may call this.
     """
     entry = pipes.find(name)
     if not entry:
@@ -179,7 +179,7 @@ def accept(
     if arena.u32(where) != node or arena.u64(where + 8) != incarnation:
         if arena.u32(where) == node and arena.u64(where + 8) > incarnation:
             return False
-        arena.put_u64(where + 16, 0)  # what is not complete counts as nothing
+        arena.put_u64(where + 16, 0)  # an incomplete slot counts as zero
         arena.put_u32(where, node)
         arena.put_u64(where + 8, incarnation)
     if arena.u32(entry + at.REMOTES) <= place:
@@ -192,7 +192,7 @@ def accept(
 
 
 def _place_of(pipes: Pipes, entry: int, node: int, now_ms: int) -> int:
-    """The node's place in a pipe, or one that can be had; -1 if there is none."""
+    """Return the index of a node's peer slot in a pipe, or of a reusable one; -1 if none."""
     free = -1
     for place in range(bounds.PIPE_NODES):
         where = entry + at.REMOTE + place * at.REMOTE_BYTES
@@ -205,13 +205,13 @@ def _place_of(pipes: Pipes, entry: int, node: int, now_ms: int) -> int:
 
 
 def _is_fresh(word: int, now_ms: int) -> bool:
-    """As Pipes.remote counts it: at most ten seconds old."""
+    """Return True if a peer's count is at most ten seconds old, as in `Pipes.remote`."""
     age = now_ms // TENTH_MS - (word >> 32)
     return word != 0 and age <= REMOTE_TENTHS
 
 
 def remote_counts(pipes: Pipes, entry: int, now_ms: int) -> dict[int, int]:
-    """The other nodes' counts that are fresh, by node."""
+    """Return the unexpired counts of peer nodes for a pipe, by node ID."""
     counts = {}
     for place in range(bounds.PIPE_NODES):
         where = entry + at.REMOTE + place * at.REMOTE_BYTES

@@ -1,10 +1,10 @@
-"""Rate-limit pipes, counted by all processes together.
+"""Rate limit pipes whose counts are shared by all processes.
 
-A count is one word of (u32 epoch, u32 count), changed by compare-and-swap alone: there is no lock
-in a check, nothing to repair after a death, and a word of an epoch long past counts as nothing. Who
-admits counts first and looks at the sum afterwards: of those that count at the same time the last
-one sees them all, so that together they never admit too many; one too many takes its count back.
-Only making and removing a pipe takes the robust lock.
+A count is one word of (u32 epoch, u32 count) that changes only by compare-and-swap. A check
+therefore takes no lock, a crash needs no repair, and a word from an old epoch counts as zero. A
+check increments first and reads the sum afterwards, undoing its increment if the limit is exceeded.
+The last of several concurrent checks sees all increments, so together they never admit too many.
+Only creating and removing a pipe takes the robust lock.
 """
 
 from __future__ import annotations
@@ -30,13 +30,13 @@ _NAME_BYTES = bounds.PIPE_NAME_BYTES
 _NODES = bounds.PIPE_NODES
 _MAX_LIMIT = 0xFFFFFFFF
 _LOW = 0xFFFFFFFF
-_AHEAD = 1_024  # epochs that another process's clock may be ahead of ours
-_TRIES = 10_000  # of a compare-and-swap: each failure is a success of somebody else
-_STALE_MS = 5_000  # a sample of load or queues older than this says nothing
-_USED_MS = 1_000  # how exactly the last use of a pipe is known
-_REMOTE_TENTHS = 100  # how long another node's count counts without being told again
-_SECOND_STEP_MS = 200  # a second moves on in steps no longer than this, whatever a window does
-_RECLAIM = 64  # entries looked at for one that may be given up
+_AHEAD = 1_024  # epochs by which another process's clock may be ahead
+_TRIES = 10_000  # compare-and-swap attempts; each failure means another process succeeded
+_STALE_MS = 5_000  # older load and queue samples are ignored
+_USED_MS = 1_000  # resolution of a pipe's last-use time
+_REMOTE_TENTHS = 100  # lifetime of a peer's count unless it is refreshed
+_SECOND_STEP_MS = 200  # maximum slot length for the SECOND algorithm
+_RECLAIM = 64  # entries examined when searching for one to evict
 _WAIT_NS = 500_000
 
 _LOCK = pipe_layout.LOCK
@@ -62,7 +62,7 @@ _SLOTS = pipe_layout.SLOTS
 
 
 class Pipes:
-    """The pipes of one node. Times are monotonic milliseconds, the same clock in every process."""
+    """The shared rate limiters (pipes) of one node. Times are system-wide monotonic ms."""
 
     def __init__(self, arena: Arena, capacity: int, timing: Timing, seed: int) -> None:
         plan = pipe_layout.plan(capacity, timing)
@@ -83,7 +83,7 @@ class Pipes:
 
     @staticmethod
     def create(path: str | None, capacity: int, timing: Timing, *, seed: int = 0) -> Pipes:
-        """No pipes yet; without a path they live in the family only."""
+        """Create an empty pipe table; anonymous shared memory if `path` is None."""
         plan = pipe_layout.plan(capacity, timing)
         arena = layout.allocate(path, plan.size)
         arena.make_lock(_LOCK)
@@ -93,17 +93,20 @@ class Pipes:
 
     @staticmethod
     def over(arena: Arena) -> Pipes:
-        """The pipes in a mapping that others use; nothing in it changes."""
+        """Return the pipe table in an existing mapping, without modifying it."""
         header = layout.read(arena, pipe_layout.KIND, pipe_layout.LAYOUT)
         words = header.geometry
         timing = Timing(words[1], words[2], words[3], bool(words[4]), words[5])
         layout.refuse_if(arena, pipe_layout.plan(words[0], timing).size != arena.size)
         return Pipes(arena, words[0], timing, header.seed)
 
-    # -- deciding -----------------------------------------------------------------------------
+    # -- admission ----------------------------------------------------------------------------
 
     def check(self, name: bytes, limit: int, algorithm: int, now_ms: int) -> int:
-        """ADMITTED, REFUSED, or NO_ROOM: there is no such pipe and no room for one more."""
+        """Check one request against a pipe, creating the pipe if needed.
+
+        Return ADMITTED, REFUSED, or NO_ROOM if the pipe cannot be created.
+        """
         at = self.find(name)
         if at == 0:
             at = self.make(name, limit, algorithm, now_ms)
@@ -126,7 +129,7 @@ class Pipes:
         return ADMITTED
 
     def budget(self, limit: int) -> int:
-        """What `limit` allows in one interval: it is per second unless limit_per_interval."""
+        """Convert `limit`, which is per second unless `limit_per_interval`, to one interval."""
         most = limit if self._per_interval else limit * self._interval // 1_000
         return most if most < _MAX_LIMIT else _MAX_LIMIT
 
@@ -145,7 +148,7 @@ class Pipes:
         return ADMITTED
 
     def _in_second(self, at: int, now_ms: int) -> int:
-        """How many there were within a second from now, those of the oldest slot evenly spread."""
+        """Return the count for the last second, prorating the oldest slot."""
         period = min(self._slot_period, _SECOND_STEP_MS)
         slots = (999 + period) // period
         epoch = now_ms // period
@@ -182,7 +185,7 @@ class Pipes:
         return sampled_at != 0 and now_ms < sampled_at + _STALE_MS
 
     def recent(self, at: int, algorithm: int, now_ms: int) -> int:
-        """What this node has admitted of late through the pipe at `at`: an absolute value."""
+        """Return the number of requests this node recently admitted through the pipe at `at`."""
         if algorithm == _SBT:
             oldest = (now_ms // self._slot_period - self._slots + 1) & _LOW
             span = self._slots - 1 + _AHEAD
@@ -192,7 +195,7 @@ class Pipes:
         return self._recent(at + _ADMITTED, now_ms)
 
     def _left(self, at: int, most: int, now_ms: int) -> int:
-        """What the other nodes leave us of `most`."""
+        """Return the limit `most` minus the counts of peer nodes, but at least 0."""
         remotes = self.arena.u32(at + _REMOTES)
         if remotes == 0:
             return most
@@ -200,7 +203,7 @@ class Pipes:
         return most - taken if taken < most else 0
 
     def remote(self, at: int, now_ms: int) -> int:
-        """The sum of the other nodes' counts that are fresh."""
+        """Return the sum of the peer nodes' unexpired counts for the pipe at `at`."""
         oldest = (now_ms // 100 - _REMOTE_TENTHS) & _LOW
         total = 0
         for place in range(_NODES):
@@ -212,11 +215,11 @@ class Pipes:
     # -- counting -----------------------------------------------------------------------------
 
     def _count(self, pair: int, epoch: int) -> int:
-        """One more in this interval; how many there are in it."""
+        """Increment the count of the current interval and return its new value."""
         return self._add(pair + 8 * (epoch & 1), epoch & _LOW)
 
     def _recent(self, pair: int, now_ms: int) -> int:
-        """How many there were within one interval from now."""
+        """Estimate the count in a sliding window of one interval."""
         epoch = now_ms // self._interval
         current = self._read(pair + 8 * (epoch & 1), epoch & _LOW)
         previous = self._read(pair + 8 * ((epoch - 1) & 1), (epoch - 1) & _LOW)
@@ -242,10 +245,10 @@ class Pipes:
                 return 0
             if self.arena.swap_u64(at, word, word - 1):
                 return 0
-        return 0  # it leaves with its slot
+        return 0  # the extra count expires with its slot
 
     def _touch(self, at: int, limit: int, algorithm: int, now_ms: int) -> int:
-        """Keep what the pipe was last asked for, and when; written only when it has changed."""
+        """Update a pipe's limit, algorithm and last-use time, writing only what has changed."""
         if self.arena.u64(at + _USED_AT) + _USED_MS <= now_ms:
             self.arena.put_u64(at + _USED_AT, now_ms)
         if self.arena.u64(at + _LIMIT) != limit:
@@ -254,10 +257,10 @@ class Pipes:
             self.arena.put_u32(at + _ALGORITHM, algorithm)
         return 0
 
-    # -- which pipes there are ----------------------------------------------------------------
+    # -- lookup, creation and removal ---------------------------------------------------------
 
     def find(self, name: bytes) -> int:
-        """Where a pipe's entry is, or 0. Takes no lock."""
+        """Return the offset of a pipe's entry, or 0 if it does not exist. Takes no lock."""
         if len(name) > _NAME_BYTES:
             name = self._shortened(name)
         tag = self._tag(name)
@@ -285,11 +288,11 @@ class Pipes:
         return self.entries_at + number * self.stride
 
     def _shortened(self, name: bytes) -> bytes:
-        # without the table's seed: other nodes know the pipe by this name
+        # Do not use the table's seed, because peer nodes identify the pipe by this name.
         return name[: _NAME_BYTES - 17] + b"~%016x" % fold(name, 0)
 
     def make(self, name: bytes, limit: int, algorithm: int, now_ms: int) -> int:
-        """Where the pipe's entry is, made now if need be; 0 when there is no room for it."""
+        """Return the offset of a pipe's entry, creating it if needed; 0 if that fails."""
         if len(name) > _NAME_BYTES:
             name = self._shortened(name)
         if not self._lock():
@@ -321,12 +324,12 @@ class Pipes:
                 break
             index = (index + 1) & (self.tags - 1)
         tag = (hashed & _LOW) << 32 | (number + 1)
-        self.arena.put_u64(_TAGS + 8 * index, tag)  # here the pipe begins to exist
+        self.arena.put_u64(_TAGS + 8 * index, tag)  # commit point
         self.arena.put_u32(_LIVE, self.arena.u32(_LIVE) + 1)
         return at
 
     def _free_entry(self, now_ms: int) -> int:
-        """A free entry, if need be that of a pipe whose counts are past; -1 if there is none."""
+        """Return the index of a free entry, evicting an idle pipe if needed; -1 if none."""
         rover = self.arena.u32(_ROVER)
         number = -1
         if self.arena.u32(_LIVE) >= self.capacity:
@@ -355,7 +358,7 @@ class Pipes:
         return self.arena.u64(at + _USED_AT) + _USED_MS + longer <= now_ms
 
     def _remove(self, number: int) -> int:
-        """Under the lock: forget a pipe."""
+        """Remove the pipe in entry `number`. The lock must be held."""
         at = self._entry(number)
         length = self.arena.u32(at + _NAME_LENGTH)
         name = self.arena.copy(at + _NAME, min(length, _NAME_BYTES))
@@ -363,14 +366,14 @@ class Pipes:
         if index >= 0:
             self.arena.put_u64(_TAGS + 8 * index, _GONE)
             PipeTags(self.arena, self.tags, self.entries_at, self.stride, self.seed).tidy(index)
-            self.arena.put_u32(_LIVE, max(self.arena.u32(_LIVE), 1) - 1)  # damage may say 0
+            self.arena.put_u32(_LIVE, max(self.arena.u32(_LIVE), 1) - 1)  # a corrupt count may be 0
         self.arena.put_u32(at, 0)
         return 0
 
     def expire(self, now_ms: int) -> int:
-        """Forget the pipes that were not used for expire_time; how many. The timekeeper's."""
+        """Remove pipes unused for `expire_time` and return their number. Run by the timekeeper."""
         removed = 0
-        if not self._lock():  # or repaired, if its last holder has died
+        if not self._lock():  # also repairs the table if the last holder died
             return 0
         self.arena.unlock(_LOCK)
         longer = max(self.timing.expire_time, self._window)
@@ -394,7 +397,7 @@ class Pipes:
         return True
 
     def _repair(self) -> int:
-        """Tags say what exists: make entries and the count agree with them."""
+        """Rebuild the in-use flags and the pipe count from the tags after a crash."""
         live = 0
         for number in range(self.capacity):
             self.arena.put_u32(self._entry(number), 0)
@@ -407,7 +410,7 @@ class Pipes:
         return 0
 
     def entries(self) -> list[int]:
-        """Where the entries of all pipes are."""
+        """Return the entry offsets of all pipes."""
         found = []
         for index in range(self.tags):
             number = self.arena.u64(_TAGS + 8 * index) & _LOW
@@ -416,7 +419,7 @@ class Pipes:
         return found
 
     def busy(self, now_ms: int) -> list[int]:
-        """Where the entries are that may have let something pass of late."""
+        """Return the entry offsets of the pipes that may have admitted requests recently."""
         found = []
         for number in range(self.capacity):
             at = self._entry(number)
@@ -427,5 +430,5 @@ class Pipes:
 
     @property
     def count(self) -> int:
-        """How many pipes there are."""
+        """The number of pipes in the table."""
         return self.arena.u32(_LIVE)

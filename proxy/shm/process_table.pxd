@@ -7,9 +7,9 @@ from proxy.shm.arena cimport Arena
 cdef unsigned long long _WORD
 
 cdef inline int count_at(Arena arena, size_t at, int64_t n) except -1:
-    """Add to a counter of ours, which lies within the file."""
+    """Add `n` to one of this process's counters. The offset must be within the file."""
     if arena.base == NULL:
-        return arena.count_u64(at, n)  # which says that the file is closed
+        return arena.count_u64(at, n)  # raises, because the file is closed
     (<uint64_t *>(arena.base + at))[0] += n
     return 0
 

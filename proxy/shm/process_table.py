@@ -1,13 +1,12 @@
-"""Which processes there are, and what each has counted.
+"""The shared table of running processes and their statistics counters.
 
-A row belongs to a place in the family, not to a process: whoever is worker 3 after worker 3 died
-continues its row. A counter is stored by its row's owner alone and summed by whoever asks.
+A row belongs to a position such as "worker 3", not to a PID, so a restarted process continues its
+predecessor's counters. Only the row's process writes its counters, so no atomic addition is needed.
+Readers sum over all rows.
 
-`slots`: rows of 128 bytes from 4096 on (u32 pid, u32 starts, u64 started at, u64 heartbeat, at 32
-the role, at 56 the version of its program), then a line of u64 "subtracted since the last reset"
-and a line of u64 counters per row, each padded to 64 bytes. A counter has one writer, the process
-of its row, who needs no atomic addition; who asks adds the rows up. A successor goes on where its
-predecessor stopped.
+Layout: rows of 128 bytes from offset 4096 (u32 PID, u32 start count, u64 start time, u64 heartbeat,
+the role at 32, the program version at 56). These are followed by one array of u64 baselines from
+the last reset and one array of u64 counters per row, each padded to a multiple of 64 bytes.
 """
 
 from __future__ import annotations
@@ -23,11 +22,11 @@ from proxy.shm.arena import Arena
 if not cython.compiled:
 
     def count_at(arena: Arena, at: int, n: int) -> None:
-        """Add to a counter of ours."""
+        """Add `n` to the counter at offset `at`, which only this process writes."""
         arena.count_u64(at, n)
 
 
-_WORD = 0xFFFFFFFFFFFFFFFF  # a literal as large would be a Python number when compiled
+_WORD = 0xFFFFFFFFFFFFFFFF  # Cython would compile a literal this large to a Python int
 KIND = b"slots"
 LAYOUT = (
     "row 128: pid starts started_at heartbeat role[24] version[32]; "
@@ -44,12 +43,12 @@ _ROLE = 32
 _ROLE_BYTES = 24
 _VERSION = 56
 _VERSION_BYTES = 32
-_FOLDER = 88  # what 0.1.0 leaves empty
+_FOLDER = 88  # left empty by version 0.1.0
 _FOLDER_BYTES = 40
 
 
 class ProcessRow(NamedTuple):
-    """One place of the family and who holds it; pid 0 = nobody."""
+    """A snapshot of one row of the process table; `pid` is 0 if no process holds it."""
 
     row: int
     pid: int
@@ -57,14 +56,14 @@ class ProcessRow(NamedTuple):
     started_at: int
     heartbeat: int
     starts: int
-    version: str  # of its program
-    folder: str = ""  # where that lies; the end of a long name
+    version: str  # program version
+    folder: str = ""  # program directory; only the end of a long path
 
 
 class Counters:
-    """The counters of one row; only its process may change them.
+    """The statistics counters of one process. Only that process may change them.
 
-    `further` are those of the same row in another file: their columns follow these.
+    `further` holds the same row's counters in an extension file, whose columns follow these.
     """
 
     def __init__(self, arena: Arena, at: int, count: int, further: Counters | None = None) -> None:
@@ -74,21 +73,21 @@ class Counters:
         self._further = further
 
     def add(self, counter: int, n: int = 1) -> int:
-        """Count `n` more, or fewer."""
+        """Add `n`, which may be negative, to a counter."""
         if counter >= self.count:
             return self._beyond(counter).add(counter - self.count, n)
         count_at(self._arena, self.at + 8 * counter, n)
         return 0
 
     def get(self, counter: int) -> int:
-        """This row's figure."""
+        """Return this process's value of a counter."""
         if counter >= self.count:
             return self._beyond(counter).get(counter - self.count)
         word = self._arena.u64(self.at + 8 * counter)
         return word if word < 0x8000000000000000 else word - 0x10000000000000000
 
     def set(self, counter: int, value: int) -> int:
-        """Say what a gauge reads now."""
+        """Set the value of a gauge."""
         if counter >= self.count:
             return self._beyond(counter).set(counter - self.count, value)
         self._arena.put_u64(self.at + 8 * counter, value & _WORD)
@@ -101,7 +100,7 @@ class Counters:
 
 
 class ProcessTable:
-    """The rows of all processes and their counters."""
+    """The shared table with each process's PID, role, heartbeat and counters."""
 
     def __init__(self, arena: Arena, rows: int, counters: int) -> None:
         self.arena = arena
@@ -109,11 +108,11 @@ class ProcessTable:
         self.counter_count = counters
         self.stride = (8 * counters + layout.LINE - 1) // layout.LINE * layout.LINE
         self.matrix_at = _ROWS_AT + rows * _ROW
-        self.further: ProcessTable | None = None  # with the counters that this file has no room for
+        self.further: ProcessTable | None = None  # holds the counters that do not fit in this file
 
     @staticmethod
     def create(path: str | None, rows: int, counters: int, *, boot_id: bytes = b"") -> ProcessTable:
-        """Empty rows; without a path they live in the family only."""
+        """Create an empty table; anonymous shared memory if `path` is None."""
         if rows < 1 or counters < 1:
             raise ShmError("process slots need at least one row and one counter")
         stride = (8 * counters + layout.LINE - 1) // layout.LINE * layout.LINE
@@ -124,12 +123,12 @@ class ProcessTable:
 
     @staticmethod
     def attach(path: str) -> ProcessTable:
-        """The rows of an existing file, as its owner."""
+        """Open an existing process table file exclusively."""
         return ProcessTable.over(Arena.own(path))
 
     @staticmethod
     def over(arena: Arena) -> ProcessTable:
-        """The rows in a mapping that others use; nothing in it changes."""
+        """Return the process table in an existing mapping, without modifying it."""
         header = layout.read(arena, KIND, LAYOUT)
         slots = ProcessTable(arena, header.geometry[0], header.geometry[1])
         layout.refuse_if(arena, slots.matrix_at + (slots.rows + 1) * slots.stride != arena.size)
@@ -144,7 +143,7 @@ class ProcessTable:
         version: str = "",
         folder: str = "",
     ) -> None:
-        """Enter a process; the row's counters go on from where they are."""
+        """Assign a row to a new process. The row's counters keep their values."""
         at = self._row_at(row)
         self.say_version(row, version, folder)
         name = role.encode()[:_ROLE_BYTES].ljust(_ROLE_BYTES, b"\0")
@@ -155,23 +154,23 @@ class ProcessTable:
         self.arena.put_u32(at + _PID, pid)
 
     def say_version(self, row: int, version: str, folder: str = "") -> None:
-        """The process has another program than before."""
+        """Store the program version and directory of a row's process."""
         text = version.encode()[:_VERSION_BYTES].ljust(_VERSION_BYTES, b"\0")
         place = folder.encode()[-_FOLDER_BYTES:].ljust(_FOLDER_BYTES, b"\0")
         self.arena.put(self._row_at(row) + _VERSION, text + place)
 
     def release(self, row: int) -> None:
-        """The process is gone."""
+        """Mark a row as free after its process has exited."""
         self.arena.put_u32(self._row_at(row) + _PID, 0)
 
     def beat(self, row: int, now: int) -> int:
-        """Say that the row's process was alive at `now`."""
+        """Record that the row's process was alive at `now`."""
         at = self._row_at(row)
         self.arena.put_u64(at + _HEARTBEAT, now)
         return 0
 
     def row(self, row: int) -> ProcessRow:
-        """Who holds a place."""
+        """Return a snapshot of one row."""
         at = self._row_at(row)
         return ProcessRow(
             row=row,
@@ -188,16 +187,16 @@ class ProcessTable:
         return self.arena.copy(at, length).rstrip(b"\0").decode("utf-8", "replace")
 
     def live(self) -> list[ProcessRow]:
-        """The rows that somebody holds."""
+        """Return the rows that are held by a process."""
         return [row for row in map(self.row, range(self.rows)) if row.pid != 0]
 
     def pids(self) -> dict[int, int]:
-        """Who holds them, by row: what is asked every second."""
+        """Return the PID of each occupied row. Cheap enough to call every second."""
         held = {row: self.arena.u32(self._row_at(row) + _PID) for row in range(self.rows)}
         return {row: pid for row, pid in held.items() if pid}
 
     def counters(self, row: int) -> Counters:
-        """A row's counters, for its own process."""
+        """Return a row's counters, to be written by its own process."""
         self._row_at(row)
         further = None if self.further is None else self.further.counters(row)
         at = self.matrix_at + (row + 1) * self.stride
@@ -205,11 +204,11 @@ class ProcessTable:
 
     @property
     def columns(self) -> int:
-        """How many counters a row has, those in further files included."""
+        """The number of counters per row, including those in extension files."""
         return self.counter_count + (0 if self.further is None else self.further.columns)
 
     def total(self, counter: int) -> int:
-        """The sum over all rows since the last reset."""
+        """Return the sum of a counter over all rows since its last reset."""
         if counter >= self.counter_count:
             return self._beyond(counter).total(counter - self.counter_count)
         at = self.matrix_at + 8 * counter
@@ -221,11 +220,11 @@ class ProcessTable:
         return summed if summed < 0x8000000000000000 else summed - 0x10000000000000000
 
     def totals(self, count: int | None = None) -> list[int]:
-        """The sums of the first `count` counters, or of all."""
+        """Return the totals of the first `count` counters, or of all counters."""
         return [self.total(counter) for counter in range(count or self.columns)]
 
     def reset(self, counter: int) -> None:
-        """Count a total from zero again; rows keep theirs, the sum is subtracted from now on."""
+        """Reset a counter's total to zero by raising its baseline; the rows keep their values."""
         if counter >= self.counter_count:
             self._beyond(counter).reset(counter - self.counter_count)
             return

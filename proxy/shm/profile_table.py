@@ -1,9 +1,9 @@
-"""Who is in which profile: groups of members in shared memory, joined and left in one step.
+"""Dialog profile membership in shared memory, with atomic join and leave.
 
-A group is a profile with one value, a member the id of a dialog. A slot of a member names its group
-or nobody, and that word is the truth; the count beside a group's name is made of it. Whoever holds
-the robust lock of a group's stripe notes what it is about to do; its successor, if it dies, looks
-at the slot and knows the count. All of it is made anew from the dialogs at every start.
+A group is a profile with one value, and a member is a dialog ID. The owner word of a member's slot
+is authoritative; the group's count is derived from it. The holder of a stripe's robust lock first
+writes an intent record. If it dies, the next holder inspects the slot and corrects the count. The
+whole table is rebuilt from the dialogs at every start.
 """
 
 from __future__ import annotations
@@ -15,18 +15,18 @@ from proxy.shm.arena import Arena, fold
 
 KIND = b"profiles"
 LAYOUT = "stripe 64: lock op group member before; index 4; group 256: count key remotes; member 32"
-_LOW = 0xFFFFFFFF  # a literal as large would be a Python number when compiled
+_LOW = 0xFFFFFFFF  # Cython would compile a literal this large to a Python int
 _LINE = layout.LINE
 _STRIPES = 256
 _STRIPES_AT = layout.HEADER_BYTES
 _INDEX_AT = _STRIPES_AT + _STRIPES * layout.LINE
-# Beside a stripe's lock: what its holder is doing.
+# The lock holder's intent record, stored after the stripe's lock.
 _OP = layout.BESIDE_LOCK
 _OP_GROUP = layout.BESIDE_LOCK + 4
 _OP_MEMBER = layout.BESIDE_LOCK + 8
 _OP_BEFORE = layout.BESIDE_LOCK + 12
 _JOIN, _LEAVE = 1, 2
-# A group: its key, and what other nodes have said.
+# Layout of a group: its key and the counts reported by peer nodes.
 _GROUP = 256
 _GENERATION = 0
 _COUNT = 4
@@ -35,17 +35,17 @@ _KEY = 16
 _REMOTES = 144
 _REMOTE = 16
 _KEY_BYTES = bounds.PROFILE_KEY_BYTES
-_MEMBER = 32  # bytes of a member
+_MEMBER = 32  # size of a member slot
 _OWNER = 0
 _JOINED_AT = 4
 _DIALOG_HASH = 8
 _DID = 16
 _CLAIM = 0x80000000
-_GROUP_WINDOW = 256  # places a group may have, by its hash
+_GROUP_WINDOW = 256  # slots probed for a group, starting at its hash
 _MEMBER_WINDOW = 128
-_PLACES_FOR_ONE = 50  # that `rows` looks at
+_PLACES_FOR_ONE = 50  # slots that `rows` scans per requested member
 NO_GROUP = -1
-# For who looks at all groups (group_counts.py).
+# Exported for `GroupCounts`, which scans all groups.
 INDEX_AT = _INDEX_AT
 GROUP_BYTES = _GROUP
 GENERATION_AT = _GENERATION
@@ -53,7 +53,7 @@ COUNT_AT = _COUNT
 
 
 class ProfileTable:
-    """Groups and members of one node; keys and ids are bytes."""
+    """The shared table of dialog profile members on one node. Keys and dialog IDs are bytes."""
 
     def __init__(self, arena: Arena, groups: int, members: int, seed: int) -> None:
         self.arena = arena
@@ -65,7 +65,7 @@ class ProfileTable:
 
     @staticmethod
     def create(path: str | None, groups: int, members: int, *, seed: int = 0) -> ProfileTable:
-        """An empty table, sizes rounded up; without a path it lives in the family only."""
+        """Create an empty table, rounding the sizes up; anonymous if `path` is None."""
         groups = _power_of_two(max(groups, _GROUP_WINDOW))
         members = _power_of_two(max(members, _MEMBER_WINDOW))
         size = _INDEX_AT + groups * (4 + _GROUP) + members * _MEMBER
@@ -77,13 +77,13 @@ class ProfileTable:
 
     @staticmethod
     def over(arena: Arena) -> ProfileTable:
-        """The table in a mapping that others use; nothing in it changes."""
+        """Return the profile table in an existing mapping, without modifying it."""
         header = layout.read(arena, KIND, LAYOUT)
         groups, members = header.geometry[:2]
         layout.refuse_if(arena, _INDEX_AT + groups * (4 + _GROUP) + members * _MEMBER != arena.size)
         return ProfileTable(arena, groups, members, header.seed)
 
-    # -- one step each ------------------------------------------------------------------------
+    # -- atomic updates -----------------------------------------------------------------------
 
     def join(
         self,
@@ -94,10 +94,10 @@ class ProfileTable:
         now: int,
         may_be_in: bool = False,
     ) -> bool:
-        """Make a dialog a member unless the group has `limit` members (0: no limit) already.
+        """Add a dialog to a profile group; return False if it has `limit` members (0: no limit).
 
-        Once only for each dialog: who asks knows what it has joined, or says that it `may_be_in`,
-        and then a member stays one. TableFull and LockTimeout leave everything as it was.
+        Call this once per dialog, or pass `may_be_in` so that an existing member is not added
+        twice. TableFull and LockTimeout leave the table unchanged.
         """
         hash32 = self.hash_of(key)
         stripe_at = self._acquire(hash32)
@@ -117,7 +117,7 @@ class ProfileTable:
             self.arena.put_u32(member_at + _JOINED_AT, now & _LOW)
             self.arena.put_u32(member_at + _DIALOG_HASH, dialog_hash)
             self.arena.put(member_at + _DID, did)
-            self.arena.put_u32(member_at + _OWNER, group + 1)  # here it becomes a member
+            self.arena.put_u32(member_at + _OWNER, group + 1)  # commit point
             self.arena.put_u32(group_at + _COUNT, count + 1)
             self.arena.put_u32(stripe_at + _OP, 0)
             return True
@@ -125,7 +125,7 @@ class ProfileTable:
             self.arena.unlock(stripe_at)
 
     def leave(self, key: bytes, did: bytes, now: int) -> bool:
-        """End a membership; False when there was none."""
+        """Remove a dialog from a profile group; return False if it was not a member."""
         hash32 = self.hash_of(key)
         stripe_at = self._acquire(hash32)
         try:
@@ -143,7 +143,7 @@ class ProfileTable:
     def accept(
         self, key: bytes, node: int, incarnation: int, count: int, expires_at: int, now: int
     ) -> bool:
-        """Remember how many members another node has; False when that is old or has no room."""
+        """Store a peer node's member count for a group; False if stale or no slot is free."""
         hash32 = self.hash_of(key)
         stripe_at = self._acquire(hash32)
         try:
@@ -156,23 +156,23 @@ class ProfileTable:
             if at == 0:
                 return False
             if self.arena.u32(at) == node and self.arena.u32(at + 4) > incarnation:
-                return False  # said before that node's last start
+                return False  # sent before that node's last restart
             if self.arena.u32(at) != node or self.arena.u32(at + 4) != incarnation:
                 self.arena.put_u32(at + 12, 0)
                 self.arena.put_u32(at, node)
                 self.arena.put_u32(at + 4, incarnation)
             self.arena.put_u32(at + 8, count)
-            self.arena.put_u32(at + 12, expires_at if count else 0)  # from here on it counts
+            self.arena.put_u32(at + 12, expires_at if count else 0)  # commit point
             if count == 0:
                 self._release_if_empty(group, now)
             return True
         finally:
             self.arena.unlock(stripe_at)
 
-    # -- asking, without a lock ---------------------------------------------------------------
+    # -- lock-free queries --------------------------------------------------------------------
 
     def size(self, key: bytes, now: int) -> int:
-        """How many members a group has, here and on other nodes."""
+        """Return the number of members of a profile group on this node and its peers."""
         hash32 = self.hash_of(key)
         while True:
             group = self._find(key, hash32)
@@ -187,15 +187,15 @@ class ProfileTable:
                 return size
 
     def has(self, key: bytes) -> bool:
-        """Whether a group exists, with members here or elsewhere."""
+        """Return True if the profile group exists, with local or remote members."""
         return self._find(key, self.hash_of(key)) >= 0
 
     def key_at(self, group: int) -> bytes:
-        """The key of group number `group`; empty while it is being made."""
+        """Return the key of group number `group`, or b"" while the group is being created."""
         return self._key_of(self.groups_at + group * _GROUP)
 
     def counts(self, prefix: bytes, now: int) -> list[tuple[bytes, int, int]]:
-        """Key, own members and other nodes' of every group whose key begins with `prefix`."""
+        """Return (key, local count, peer count) for each group whose key starts with `prefix`."""
         found: list[tuple[bytes, int, int]] = []
         for group in range(self.groups):
             if self.arena.u32(_INDEX_AT + 4 * group) == 0:
@@ -208,19 +208,19 @@ class ProfileTable:
         return found
 
     def list_members(self, key: bytes) -> list[bytes]:
-        """The ids of a group's members on this node."""
+        """Return the dialog IDs of a group's members on this node."""
         return [self.arena.copy(at + _DID, 16) for at in self._slots(key)]
 
     def list_dialogs(self, key: bytes) -> list[int]:
-        """The hashes of the keys of its members' dialogs."""
+        """Return the dialog key hashes of a group's members on this node."""
         return [self.arena.u32(at + _DIALOG_HASH) for at in self._slots(key)]
 
     def rows(self, cursor: int, limit: int) -> tuple[list[tuple[int, bytes, bytes, int, int]], int]:
-        """Members from `cursor` on, up to `limit` of them, and the next cursor; 0 = begin, end.
+        """Return up to `limit` members from `cursor` on, and the next cursor (0: start or end).
 
-        Where most places are empty it gives fewer, for to look at those takes time as well. Of each
-        slot, key, did, hash of the dialog's key, since when; the key is empty in a slot that is
-        being given away.
+        Each item is (slot, group key, dialog ID, dialog key hash, join time). The key is empty for
+        a slot that is being assigned. A sparse table returns fewer items per call, to limit the
+        time spent scanning.
         """
         found: list[tuple[int, bytes, bytes, int, int]] = []
         member = cursor
@@ -239,10 +239,10 @@ class ProfileTable:
         return found, member if member < self.members else 0
 
     def mend_groups(self, cursor: int, limit: int, now: int) -> int:
-        """Give back groups that nobody is in, among `limit` places from `cursor`; the next cursor.
+        """Free the empty groups among `limit` slots from `cursor`; return the next cursor.
 
-        Such a one is left by a death, or by another node whose count has run out. What somebody
-        died over is finished first: sizes are right again though nobody may come by.
+        Empty groups are left by a crash or by an expired peer count. Interrupted operations are
+        completed first, so that counts are corrected even in stripes that are not in use.
         """
         if cursor == 0:
             self.finish_steps()
@@ -258,16 +258,16 @@ class ProfileTable:
             group += 1
         return group if group < self.groups else 0
 
-    # -- mending ------------------------------------------------------------------------------
+    # -- crash recovery -----------------------------------------------------------------------
 
     def finish_steps(self) -> None:
-        """Finish what was begun under a lock whose holder is dead; LockTimeout as everywhere."""
+        """Complete the joins and leaves of lock holders that died. May raise LockTimeout."""
         for stripe in range(_STRIPES):
             if self.arena.u32(_STRIPES_AT + stripe * _LINE + _OP):
                 self.arena.unlock(self._acquire(stripe))
 
     def mend_member(self, member: int) -> bool:
-        """Free a slot that somebody died over before it was a member's."""
+        """Free a member slot that a crashed process claimed but never filled; True if freed."""
         at = self.members_at + member * _MEMBER
         owner = self.arena.u32(at + _OWNER)
         if owner & _CLAIM == 0:
@@ -277,7 +277,8 @@ class ProfileTable:
             return False
         stripe_at = self._acquire(self.arena.u32(_INDEX_AT + 4 * group))
         try:
-            # Whoever claims holds this lock, unless the group has been given away: then it is dead.
+            # A live claimer would hold this lock. If the group was reassigned, the claimer is dead
+            # too.
             if self.arena.u32(at + _OWNER) == owner:
                 self.arena.put_u32(at + _OWNER, 0)
                 return True
@@ -286,7 +287,7 @@ class ProfileTable:
             self.arena.unlock(stripe_at)
 
     def mend_group(self, group: int, now: int) -> bool:
-        """Give back a group that nobody is in any more, or that somebody died making."""
+        """Free a group that is empty or was left incomplete by a crash; True if freed."""
         hash32 = self.arena.u32(_INDEX_AT + 4 * group)
         if hash32 == 0:
             return False
@@ -298,14 +299,14 @@ class ProfileTable:
         finally:
             self.arena.unlock(stripe_at)
 
-    # -- inside -------------------------------------------------------------------------------
+    # -- internals ----------------------------------------------------------------------------
 
     def hash_of(self, key: bytes) -> int:
-        """The keyed hash that chooses stripe and place; never 0."""
+        """Return the keyed, non-zero hash that selects a group's stripe and slot."""
         return (fold(key, self.seed) & _LOW) or 1
 
     def _acquire(self, hash32: int) -> int:
-        """Take the lock of a group's stripe, finishing what a dead holder had begun."""
+        """Lock a group's stripe, repairing it if its holder died; return the lock's offset."""
         at = _STRIPES_AT + (hash32 & (_STRIPES - 1)) * _LINE
         if self.arena.lock(at):
             self._repair(at)
@@ -332,7 +333,7 @@ class ProfileTable:
         return 0
 
     def _note(self, stripe_at: int, op: int, group: int, member: int, before: int) -> int:
-        """What the holder of a lock is about to do; the last word makes it valid."""
+        """Write the lock holder's intent record. The last store makes it valid."""
         self.arena.put_u32(stripe_at + _OP_GROUP, group)
         self.arena.put_u32(stripe_at + _OP_MEMBER, member)
         self.arena.put_u32(stripe_at + _OP_BEFORE, before)
@@ -341,9 +342,10 @@ class ProfileTable:
 
     def _remove(self, stripe_at: int, group: int, member: int, now: int) -> int:
         group_at = self.groups_at + group * _GROUP
-        count = max(self.arena.u32(group_at + _COUNT), 1)  # there is one, whatever damage says
+        # at least 1, even if the count is corrupt
+        count = max(self.arena.u32(group_at + _COUNT), 1)
         self._note(stripe_at, _LEAVE, group, member, count)
-        self.arena.put_u32(self.members_at + member * _MEMBER + _OWNER, 0)  # here it is none
+        self.arena.put_u32(self.members_at + member * _MEMBER + _OWNER, 0)  # commit point
         self.arena.put_u32(group_at + _COUNT, count - 1)
         self.arena.put_u32(stripe_at + _OP, 0)
         if count == 1:
@@ -351,7 +353,7 @@ class ProfileTable:
         return 0
 
     def _slots(self, key: bytes) -> list[int]:
-        """Where the members of a group are."""
+        """Return the offsets of a group's member slots."""
         group = self._find(key, self.hash_of(key))
         found: list[int] = []
         if group < 0:
@@ -363,7 +365,7 @@ class ProfileTable:
         return found
 
     def _find(self, key: bytes, hash32: int) -> int:
-        """The group of a key, NO_GROUP when there is none."""
+        """Return the group number for a key, or NO_GROUP if there is none."""
         length = len(key)
         mask = self.groups - 1
         for step in range(_GROUP_WINDOW):
@@ -375,7 +377,7 @@ class ProfileTable:
         return NO_GROUP
 
     def _found(self, key: bytes, hash32: int) -> int:
-        """Make the group of a key; the lock of its stripe is held."""
+        """Create the group for a key and return its number. The stripe lock must be held."""
         if not 0 < len(key) <= _KEY_BYTES:
             raise ShmError(f"a profile with its value has 1 to {_KEY_BYTES} bytes")
         mask = self.groups - 1
@@ -386,12 +388,12 @@ class ProfileTable:
                 self.arena.put_u32(at + _GENERATION, (self.arena.u32(at + _GENERATION) + 1) & _LOW)
                 self.arena.zero(at + _COUNT, _GROUP - _COUNT)
                 self.arena.put(at + _KEY, key)
-                self.arena.put_u32(at + _KEY_LENGTH, len(key))  # here the group begins to exist
+                self.arena.put_u32(at + _KEY_LENGTH, len(key))  # commit point
                 return group
         raise TableFull(f"{self.arena.path} has no room for one more value of a profile")
 
     def _release_if_empty(self, group: int, now: int) -> bool:
-        """Give a group back when nobody is in it, here or elsewhere; its stripe's lock is held."""
+        """Free a group that has no local or remote members. The stripe lock must be held."""
         at = self.groups_at + group * _GROUP
         if self.arena.u32(at + _KEY_LENGTH) and (
             self.arena.u32(at + _COUNT) or self._remote(at, now)
@@ -402,7 +404,7 @@ class ProfileTable:
         return True
 
     def _claim(self, group: int, did: bytes) -> int:
-        """A free slot for a member of a group."""
+        """Claim a free member slot for a group and return its index, or raise TableFull."""
         if len(did) != 16:
             raise ShmError("the id of a dialog has 16 bytes")
         mask = self.members - 1
@@ -416,7 +418,7 @@ class ProfileTable:
         raise TableFull(f"{self.arena.path} has no room for one more member")
 
     def _member(self, group: int, did: bytes) -> int:
-        """The slot of a group's member, or -1."""
+        """Return the slot index of a dialog in a group, or -1 if it is not a member."""
         mask = self.members - 1
         first = fold(did, self.seed ^ group)
         for step in range(_MEMBER_WINDOW):
@@ -427,7 +429,7 @@ class ProfileTable:
         return -1
 
     def _remote(self, group_at: int, now: int) -> int:
-        """What other nodes have said that still holds."""
+        """Return the sum of the peer nodes' unexpired member counts for a group."""
         total = 0
         for at in range(group_at + _REMOTES, group_at + _GROUP, _REMOTE):
             if self.arena.u32(at + 12) > now:
@@ -435,7 +437,7 @@ class ProfileTable:
         return total
 
     def _remote_place(self, group_at: int, node: int, now: int) -> int:
-        """Where a node's count is, or may be put; 0 when seven others have theirs there."""
+        """Return the offset for a peer node's count; 0 if seven other nodes use all slots."""
         free = 0
         for at in range(group_at + _REMOTES, group_at + _GROUP, _REMOTE):
             if self.arena.u32(at) == node:

@@ -1,4 +1,4 @@
-"""Taking back what dead writers leaked, and saying whether a table is whole."""
+"""Recovery of slots leaked by crashed writers, and consistency checks of shared tables."""
 
 from __future__ import annotations
 
@@ -27,14 +27,14 @@ _OWNER_DIED = OWNER_DIED
 _RECOVERED_AT = layout.OWN_WORDS + 24
 
 KINDS = (b"location", b"dialog", b"script", b"answers", b"destinations", b"table")
-_KIND = 16  # where its name stands in a file
-_PATIENCE_NS = 2_000_000_000  # a check is in no hurry
+_KIND = 16  # offset of the kind in the file header
+_PATIENCE_NS = 2_000_000_000  # a check can afford to wait for locks
 
 
 def scavenge(table: Table, budget: int = 1000) -> int:
-    """Mend the locks of the dead, then look at about `budget` slots; how many were leaked.
+    """Recover abandoned locks and scan about `budget` slots; return the leaked slots freed.
 
-    And give the pages that have become empty to whoever needs one, when there is none left.
+    If the table has no free page left, also release the pages that have become empty.
     """
     mend_locks(table)
     table.slabs.release_pages()
@@ -67,7 +67,7 @@ def scavenge(table: Table, budget: int = 1000) -> int:
 
 
 def mend_locks(table: Table) -> int:
-    """Take over every lock whose holder died, without waiting for any; how many there were."""
+    """Recover every lock whose holder died, without blocking; return how many there were."""
     mended = 0
     for size_class in range(_CLASSES):
         for free_list in range(_LISTS):
@@ -88,7 +88,7 @@ def mend_locks(table: Table) -> int:
 
 
 def _recover(table: Table, at: int) -> bool:
-    """Free a slot that is in use by nobody: under its stripe's lock, not free and not linked."""
+    """Free a slot if, under its stripe lock, it is neither free nor linked; True if freed."""
     hash32 = table.arena.u32(at + _HASH)
     if _linked(table, at, hash32):
         return False
@@ -132,11 +132,11 @@ def _moved(table: Table, at: int) -> bool:
 
 
 def check(path: str) -> CheckReport:
-    """Examine a table file, beside a running server too; an unused one is not changed."""
+    """Check a table file, even while a server uses it. An unused file is not modified."""
     try:
         arena = Arena.peek(path)
         in_use = False
-    except ShmError:  # a server has it; of anything else that is wrong this complains as well
+    except ShmError:  # in use by a server; any other error is raised again below
         arena = Arena.join(path)
         arena.lock_wait_ns = _PATIENCE_NS
         in_use = True
@@ -147,7 +147,7 @@ def check(path: str) -> CheckReport:
 
 
 def examine(table: Table) -> CheckReport:
-    """The same invariants on an attached table, stripe by stripe under its lock."""
+    """Check the invariants of an attached table, locking one stripe at a time."""
     return _report(table, True, True)
 
 
@@ -155,7 +155,7 @@ def _report(table: Table, locking: bool, settled: bool) -> CheckReport:
     kept = bytearray((table.arena.size >> 5) + 1)
     faults: list[str] = []
     records, units = _examine_stripes(table, kept, faults, locking, settled)
-    # After a crash of everybody, lists and counts may be one step behind: attaching renews them.
+    # After a crash of all processes, lists and counts may be one step behind until the next attach.
     free = _examine_lists(table, kept, faults if settled else [], locking)
     slots, leaked = _examine_pages(table, kept, locking)
     return CheckReport(
@@ -213,7 +213,7 @@ def _examine_chain(
         if not table.sound(at, bucket):
             faults.append(f"bucket {bucket}: the record at {at} is damaged")
             break
-        if steps > _MAX_CHAIN:  # a sound record can only be in its own bucket, so it is a loop
+        if steps > _MAX_CHAIN:  # a valid record is only in its own bucket, so this is a cycle
             faults.append(f"bucket {bucket}: its chain has no end")
             break
         steps += 1
@@ -257,9 +257,10 @@ def _examine_lists(table: Table, kept: bytearray, faults: list[str], locking: bo
 
 
 def _examine_pages(table: Table, kept: bytearray, locking: bool) -> tuple[int, int]:
-    """All slots there are, and those that are in no chain and on no list.
+    """Return the total number of slots and the number in neither a chain nor a free list.
 
-    Beside busy writers a slot may have moved since; what is leaked stays so and is looked at again.
+    With concurrent writers a slot may have moved during the check, so each suspect is checked
+    again.
     """
     slabs = table.slabs
     slots = 0

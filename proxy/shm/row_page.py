@@ -1,9 +1,8 @@
-"""Small lists of the database - domains, addresses - that every worker keeps a copy of.
+"""Shared copies of small database tables (domains, addresses) that every worker caches.
 
-One process publishes a list whole; workers look once a second whether there is a new one. Each
-list has two halves: the new one is written into the half that nobody reads and made valid by one
-store, so whoever dies while publishing leaves the old list, and a restarted server, or one whose
-database is away, goes on with the last list it had.
+One process publishes a complete list, and workers poll for a new one once a second. Each list is
+double-buffered and switched with a single store, so a crash during publishing leaves the old list.
+A restarted server, or one whose database is unreachable, continues with the last list.
 """
 
 from __future__ import annotations
@@ -16,7 +15,7 @@ from proxy.shm.arena import Arena, fold
 
 KIND = b"rows"
 LAYOUT = "list: lock generation | 2 halves: length checksum bytes; rows: count, then length + bytes"
-NONE = 0xFFFFFFFF  # the length of a NULL
+NONE = 0xFFFFFFFF  # length value that encodes NULL
 
 _LISTS_AT = layout.HEADER_BYTES
 _GENERATION = layout.BESIDE_LOCK
@@ -27,7 +26,7 @@ Rows = Sequence[Row]
 
 
 class RowPage:
-    """A fixed number of lists of at most `room` bytes each."""
+    """A fixed number of database row lists in shared memory, each of at most `room` bytes."""
 
     def __init__(self, arena: Arena, lists: int, room: int) -> None:
         self.arena = arena
@@ -36,7 +35,7 @@ class RowPage:
 
     @staticmethod
     def create(path: str | None, lists: int, room: int) -> RowPage:
-        """Lists that nobody has published yet."""
+        """Create the file with `lists` empty lists of `room` bytes each."""
         room = (room + 63) & ~63
         size = _LISTS_AT + lists * (layout.LINE + 2 * (_HALF_HEAD + room))
         arena = layout.allocate(path, size)
@@ -47,53 +46,53 @@ class RowPage:
 
     @staticmethod
     def attach(path: str) -> RowPage:
-        """The lists of an existing file, as its owner."""
+        """Open an existing file exclusively and reinitialise its locks."""
         page = RowPage.over(Arena.own(path))
         page._make_locks()
         return page
 
     @staticmethod
     def over(arena: Arena) -> RowPage:
-        """The lists in a mapping that others use; nothing in it changes."""
+        """Return the row lists in an existing mapping, without modifying it."""
         geometry = layout.read(arena, KIND, LAYOUT).geometry
         page = RowPage(arena, geometry[0], geometry[1])
         layout.refuse_if(arena, page._list_at(page.lists) != arena.size)
         return page
 
     def generation(self, number: int) -> int:
-        """Changes whenever a list is published; 0: never was."""
+        """Return a counter that changes whenever the list is published; 0 if it never was."""
         return self.arena.u32(self._list_at(number) + _GENERATION)
 
     def publish(self, number: int, rows: Rows) -> None:
-        """Replace a list; ShmError when it does not fit, and the old one stays."""
+        """Replace a list. If the rows do not fit, raise ShmError and keep the old list."""
         self.publish_packed(number, pack(rows))
 
     def publish_packed(self, number: int, data: bytes) -> None:
-        """The same with what pack() has made of the rows."""
+        """Replace a list with rows that `pack` has already encoded."""
         if len(data) > self.room:
             raise ShmError(
                 f"{self.arena.path}: a list of {len(data)} bytes, room is for {self.room}"
             )
         at = self._list_at(number)
         if self.arena.lock(at):
-            self.arena.adopt(at)  # its holder had not yet stored the generation
+            self.arena.adopt(at)  # no repair needed: the generation is stored last
         try:
             generation = self.arena.u32(at + _GENERATION) % 0xFFFF_FFFE + 1
             half = self._half_at(at, generation)
             self.arena.put_u32(half, len(data))
             self.arena.put(half + _HALF_HEAD, data)
             self.arena.put_u64(half + 8, fold(data, generation))
-            self.arena.put_u32(at + _GENERATION, generation)  # here the new list begins to hold
+            self.arena.put_u32(at + _GENERATION, generation)  # commit point
         finally:
             self.arena.unlock(at)
 
     def read(self, number: int) -> tuple[int, list[list[bytes | None]]] | None:
-        """The generation of a list and its rows; None while it changes, or when it is damaged."""
+        """Return a list's generation and rows, or None if it is changing or corrupt."""
         found = self.read_packed(number)
         return None if found is None else (found[0], list(unpacked(found[1])))
 
     def read_packed(self, number: int) -> tuple[int, bytes] | None:
-        """The same with the rows for unpacked()."""
+        """Return a list's generation and encoded rows, or None if it is changing or corrupt."""
         at = self._list_at(number)
         generation = self.arena.u32(at + _GENERATION)
         if generation == 0:
@@ -109,7 +108,7 @@ class RowPage:
         return generation, data
 
     def close(self) -> None:
-        """Unmap."""
+        """Unmap the file."""
         self.arena.close()
 
     def _make_locks(self) -> None:
@@ -126,12 +125,12 @@ class RowPage:
 
 
 def pack(rows: Rows) -> bytes:
-    """Rows as bytes."""
+    """Encode rows as bytes, preceded by the row count."""
     return len(rows).to_bytes(4, "little") + packed(rows)
 
 
 def packed(rows: Iterable[Row]) -> bytes:
-    """Some of the rows in pack()."""
+    """Encode rows as bytes without the row count, as a piece of the `pack` format."""
     pieces = []
     for row in rows:
         pieces.append(len(row).to_bytes(4, "little"))
@@ -142,7 +141,7 @@ def packed(rows: Iterable[Row]) -> bytes:
 
 
 def unpacked(data: bytes) -> Iterator[list[bytes | None]]:
-    """The rows in what pack() made, one by one."""
+    """Yield the rows from data that `pack` encoded."""
     words = memoryview(data)
     at = 4
     for _ in range(int.from_bytes(words[:4], "little")):

@@ -1,4 +1,4 @@
-"""The records of one table of a policy: its name, a zero byte and the key, to what is kept."""
+"""Shared storage for a policy's script table, keyed by table name, a zero byte and the key."""
 
 from __future__ import annotations
 
@@ -6,18 +6,18 @@ from typing import Final
 
 from proxy.shm.attach import FileTable
 
-NEIGHBOURS: Final = 8  # that are looked at to find the one that makes room
+NEIGHBOURS: Final = 8  # records sampled to choose one for eviction
 EVER: Final = 0xFFFF_FFFF_FFFF_FFFF
 
 
 class ScriptRecords(FileTable):
-    """A table whose units are records that hold something, and which expires in wall ms."""
+    """Shared storage of a script table. Units count records with a value; expiry is in Unix ms."""
 
     KIND = b"script"
-    BYTES = 300  # larger ones take the room of others
+    BYTES = 300  # larger records reduce the capacity
 
     def make_room(self, key: bytes) -> bool:
-        """Forget the neighbour of a key that ends soonest; False when there was none to forget."""
+        """Evict the record near `key` that expires soonest; return False if none was evicted."""
         keys, _ = self.due(EVER, self.hash_of(key) & self.bucket_mask, NEIGHBOURS)
         if not keys:
             keys, _ = self.due(EVER, 0, NEIGHBOURS)

@@ -1,46 +1,48 @@
-"""Slots of about thirty sizes, cut from 64 KiB pages, with O(1) free lists.
+"""A crash-safe slab allocator: about thirty slot sizes, 64 KiB pages, O(1) free lists.
 
-A slot's state word is the truth: FREE means that it belongs on the free list of its page, anything
-else that it does not. So a list whose lock was held by a process that died is rebuilt from states,
-and nothing leaks or is given out twice. A claimed slot carries its record's hash, hence its stripe.
+A slot's state word is authoritative: the slot belongs on its page's free list if and only if it is
+FREE. If a process dies holding a list's lock, the list is rebuilt from the states, so no slot is
+leaked or allocated twice. A claimed slot carries its record's hash, which identifies its stripe.
 
-The last free slot of a list is kept for a record that replaces one of its size, so that what is
-there can be changed when nothing new fits. And a page that has become empty goes back to nobody
-when there is no other, so that it may serve another size.
+The last free slot of a list is reserved for a record that replaces one of the same size, so
+existing records can be updated in a full table. When no free page is left, empty pages are released
+for use by other sizes.
 
-    header 4096 | stripes 64 B each | free lists 64 B each | buckets 4 B each | page table 4 B
-            each | pages 64 KiB each
+File layout: header (4096 bytes), stripes (64 bytes each), free lists (64 bytes each), buckets (4
+bytes each), page table (4 bytes per page), pages (64 KiB each).
 
-    geometry      capacity buckets stripes pages stripes_at lists_at page_table_at buckets_at
-            pages_at bytes_per_record
-    header words  576 u32 first page to try · 580 u32 generation of a new page's slots · 584
-            records (quick) · 592 repairs · 600 slots taken back
+Geometry words: capacity, buckets, stripes, pages, stripes_at, lists_at, page_table_at, buckets_at,
+pages_at, bytes_per_record.
 
-*Buckets*: a power of two >= capacity, at least 64; each the reference of its first record, or 0.
-A reference is a file offset divided by 32; no pointer is ever stored. *Stripes*: at most 1024;
-bucket *b* belongs to stripe *b* mod stripes.
+Header words: at 576, u32 first page to try; at 580, u32 initial generation of a new page's slots;
+at 584, approximate record count; at 592, repairs; at 600, recovered slots.
 
-    0   robust process-shared mutex (40-48 B) robust process-shared mutex
-    48  u32 epoch                             u32 reference of the first free slot
-    52  u32 records
-    56  u64 sum of their units
+The number of buckets is a power of two, at least the capacity and at least 64. Each holds a
+reference to its first record, or 0. A reference is a file offset divided by 32; pointers are never
+stored. There are at most 1024 stripes, and bucket b belongs to stripe b mod stripes.
 
-*Sizes*: 128 B to 64 KiB, four to each doubling (128 160 192 224 256 320 …), four free lists each.
-A page belongs to one size and one list; its word in the page table is `0x5A` · check · list ·
-size + 1, or 0 for nobody's. A new page is given by one compare-and-swap of that word. Nobody's
-pages are zero, and a zero slot is a free one.
+A stripe has a robust process-shared mutex (40-48 bytes), u32 epoch at 48, u32 record count at 52,
+and the u64 sum of the records' units at 56. A free list has a mutex and, at 48, a reference to its
+first free slot.
 
-    0   u32 generation      uses of this slot; with the reference it is the *stamp* of a record
-    4   u32 next            in the chain of the bucket, or on the free list
-    8   u32 state           0 free, `CLAI` claimed, `LIVE`
-    12  u32 checksum        of everything that follows
-    16  u32 hash of the key known from the claim on: it names the stripe
-    20  u32 payload length
-    24  u32 units           live bindings, in the location table; 2^24 where there are only
-                            tombstones
-    28  u32 key length
-    32  u64 expires at
-    40  key, payload
+Slot sizes range from 128 bytes to 64 KiB, four per doubling (128, 160, 192, 224, 256, 320 …), with
+four free lists each. A page belongs to one size and one list. Its page table word consists of
+`0x5A`, a check byte, the list and the size class + 1, or is 0 if the page is unassigned. A page is
+assigned by one compare-and-swap of that word. Unassigned pages are zeroed, and a zeroed slot is
+free.
+
+Slot layout, by byte offset:
+
+- 0: u32 generation, the slot's use count; with the reference it forms the record's *stamp*
+- 4: u32 next slot in the bucket's chain or the free list
+- 8: u32 state: 0 (free), `CLAI` (claimed) or `LIVE`
+- 12: u32 checksum of everything that follows
+- 16: u32 key hash, set when the slot is claimed
+- 20: u32 payload length
+- 24: u32 units; in the location table, the live bindings, or 2^24 for tombstones only
+- 28: u32 key length
+- 32: u64 expiry time
+- 40: key, then payload
 """
 
 from __future__ import annotations
@@ -51,7 +53,7 @@ from proxy.errors import ShmError, TableFull
 from proxy.shm import layout
 from proxy.shm.arena import BUSY, LOCKED, OWNER_DIED, Arena
 
-_LOW = 0xFFFFFFFF  # a literal as large would be a Python number when compiled
+_LOW = 0xFFFFFFFF  # Cython would compile a literal this large to a Python int
 _NEXT = layout.NEXT
 _STATE = layout.STATE
 _HASH = layout.HASH
@@ -65,25 +67,25 @@ _BESIDE = layout.BESIDE_LOCK
 _CLASSES = len(layout.SLOT_SIZES)
 _MAX_UNITS = _PAGE >> 5
 _GIVE_TRIES = 200
-_IS_BUSY = 2  # no slot begins there
+_IS_BUSY = 2  # sentinel: never a valid slot offset
 _WAIT = 1
 _GROW = 2
-_LAST = 4  # even the last slot of a list
+_LAST = 4  # flag: may take the last slot of a list
 _LOCKED = LOCKED
 _OWNER_DIED = OWNER_DIED
 _BUSY = BUSY
-# The smallest class that has room for so many units of 32 bytes.
+# The smallest size class that fits each number of 32-byte units.
 _BY_UNITS = bytes(bisect_left(layout.SLOT_SIZES, units << 5) for units in range(_MAX_UNITS + 1))
 
 
 def page_entry(size_class: int, free_list: int) -> int:
-    """The word that gives a page to a class and a list, with its own check byte."""
+    """Return the page table word that assigns a page to a size class and a free list."""
     check = (0xA5 ^ (size_class + 1) ^ free_list) & 0xFF
     return 0x5A000000 | check << 16 | free_list << 8 | (size_class + 1)
 
 
 class Slabs:
-    """The pages of one table, their owners, and the free lists."""
+    """The slab allocator of one shared table: its pages, page table and free lists."""
 
     def __init__(
         self, arena: Arena, lists_at: int, table_at: int, pages_at: int, page_count: int
@@ -99,7 +101,7 @@ class Slabs:
         self.by_units = _BY_UNITS
 
     def page_class(self, page: int) -> int:
-        """The size class that owns a page, or -1."""
+        """Return the size class of a page, or -1 if the page is unassigned."""
         entry = self.arena.u32(self.table_at + 4 * page)
         size_class = (entry & 0xFF) - 1
         free_list = entry >> 8 & 0xFF
@@ -108,12 +110,12 @@ class Slabs:
         return size_class if entry == page_entry(size_class, free_list) else -1
 
     def size_of(self, size_class: int) -> int:
-        """The bytes of a class's slots, layout.SLOT_SIZES without a look-up."""
+        """Return the slot size of a size class, computed rather than read from SLOT_SIZES."""
         size = 5 + ((size_class - 1) & 3)
         return size << (5 + ((size_class - 1) >> 2))
 
     def slot_size(self, at: int) -> int:
-        """The size of the slot that begins at `at`; 0 when none begins there."""
+        """Return the size of the slot at offset `at`, or 0 if no slot starts there."""
         if at < self.pages_at:
             return 0
         page = (at - self.pages_at) // _PAGE
@@ -129,20 +131,21 @@ class Slabs:
         return size
 
     def follow(self, link_at: int) -> int:
-        """Where the reference stored at `link_at` points; 0 = nowhere."""
+        """Return the file offset that the reference at `link_at` points to; 0 for none."""
         at = self.arena.u32(link_at)
         return at << 5
 
     def take(self, size: int, hash32: int, replaces: int) -> int:
-        """Claim a slot of at least `size` bytes for a record of that hash, or TableFull.
+        """Allocate a slot of at least `size` bytes and return its offset, or raise TableFull.
 
-        `replaces` is the size of the slot that will be given back for it, 0 when none will.
+        `hash32` is the record's key hash. `replaces` is the size of the slot that will be freed in
+        exchange, or 0.
         """
         units = (size + 31) >> 5
         if units > _MAX_UNITS:
             raise ShmError(f"{self.arena.path}: a record of {size} bytes exceeds {_PAGE}")
         size_class = self.by_units[units]
-        while size_class < _CLASSES:  # a larger slot rather than none
+        while size_class < _CLASSES:  # fall back to larger slots
             how = _LAST if replaces == self.size_of(size_class) else 0
             at = self._take_class(size_class, hash32, how)
             if at != 0:
@@ -153,7 +156,8 @@ class Slabs:
     def _take_class(self, size_class: int, hash32: int, how: int) -> int:
         own = hash32 & (_LISTS - 1)
         busy = False
-        # While pages are plenty each list has its own, so that a stopped process blocks only one.
+        # While pages are plentiful, grow each list separately, so that a stalled process blocks
+        # only one.
         grow = _GROW if 2 * self.arena.u32(self.hint_at) < self.page_count else 0
         for index in range(_LISTS):
             at = self._take_list(size_class, (own + index) & (_LISTS - 1), hash32, how | grow)
@@ -171,7 +175,7 @@ class Slabs:
         return at
 
     def _take_list(self, size_class: int, free_list: int, hash32: int, how: int) -> int:
-        """A slot, 0 when none is free, or _IS_BUSY when another has the list and we do not wait."""
+        """Allocate from one free list; return 0 if it is empty, or `_IS_BUSY` if it is locked."""
         lock_at = self.lock_of(size_class, free_list)
         if how & _WAIT == 0:
             got = self.arena.try_lock(lock_at)
@@ -208,7 +212,7 @@ class Slabs:
         return at
 
     def _grow(self, size_class: int, free_list: int) -> bool:
-        """Give a page to a list, whose lock is held. Its slots are FREE as they come."""
+        """Add a page to a free list whose lock is held; return False if no page is left."""
         page = self.arena.u32(self.hint_at)
         while page < self.page_count and not self.arena.swap_u32(
             self.table_at + 4 * page, 0, page_entry(size_class, free_list)
@@ -233,9 +237,9 @@ class Slabs:
         return True
 
     def release_pages(self) -> int:
-        """Once no page is left, take back those that hold nothing; how many there were.
+        """Release empty pages if no free page is left; return the number released.
 
-        One process at a time may do this. A list that is busy is left for the next time.
+        Only one process may call this at a time. A locked free list is skipped.
         """
         if self.arena.u32(self.hint_at) < self.page_count:
             return 0
@@ -243,7 +247,7 @@ class Slabs:
         for size_class in range(_CLASSES):
             for free_list in range(_LISTS):
                 released += self._release_list(size_class, free_list)
-        # Whoever gave away a page meanwhile may have moved the hint past what is nobody's.
+        # A concurrent allocation may have moved the hint past unassigned pages.
         for page in range(self.page_count):
             if self.arena.u32(self.table_at + 4 * page) == 0:
                 self.arena.put_u32(self.hint_at, page)
@@ -270,9 +274,10 @@ class Slabs:
         return released
 
     def release(self, page: int) -> bool:
-        """Make a page nobody's if nothing is in it; its list's lock is held, and rebuilt after.
+        """Unassign a page if all its slots are free; return True if it was released.
 
-        Who dies in between leaves a list to be rebuilt from states, in which the page is whole.
+        The caller holds the lock of the page's free list and rebuilds the list afterwards. After a
+        crash in between, the list is rebuilt from the slot states and the page is intact.
         """
         size = self.size_of(self.page_class(page))
         first = self.pages_at + page * _PAGE
@@ -282,7 +287,7 @@ class Slabs:
             if self.arena.u32(at + _STATE) != _FREE:
                 return False
             used = self.arena.u32(at + _GENERATION)
-            if used > generation:  # a stamp must not name a record of another time
+            if used > generation:  # stamps must not repeat after the page is reused
                 generation = used
             at += size
         self.arena.put_u32(self.first_generation_at, generation)
@@ -293,7 +298,7 @@ class Slabs:
         return True
 
     def give(self, at: int) -> bool:
-        """Put a slot back; False when its list stays busy: it leaks until the scavenger comes."""
+        """Free a slot. Return False if its list stays locked; the scavenger then frees it later."""
         page = (at - self.pages_at) // _PAGE
         entry = self.arena.u32(self.table_at + 4 * page)
         size_class = (entry & 0xFF) - 1
@@ -318,7 +323,7 @@ class Slabs:
         return True
 
     def rebuild(self, size_class: int, free_list: int) -> int:
-        """Make a list again from the states of its pages' slots; its lock is held or unused."""
+        """Rebuild a free list from the slot states. The lock must be held, or the table unused."""
         entry = page_entry(size_class, free_list)
         size = self.size_of(size_class)
         head = 0
@@ -342,17 +347,17 @@ class Slabs:
         return 0
 
     def lock_of(self, size_class: int, free_list: int) -> int:
-        """Where the lock of a list lies; the list's head is beside it."""
+        """Return the offset of a free list's lock. The list head follows the lock."""
         return self.lists_at + (size_class * _LISTS + free_list) * _LINE
 
     def acquire(self, size_class: int, free_list: int) -> int:
-        """Take a list's lock, rebuilding the list if its holder died. LockTimeout when busy."""
+        """Lock a free list, rebuilding it if the previous holder died. May raise LockTimeout."""
         if self.arena.lock(self.lock_of(size_class, free_list)):
             self._take_over(size_class, free_list)
         return 0
 
     def mend(self, size_class: int, free_list: int) -> bool:
-        """Take over a list's lock if its holder died."""
+        """Rebuild a free list if its lock holder died, without blocking; True if rebuilt."""
         lock_at = self.lock_of(size_class, free_list)
         got = self.arena.try_lock(lock_at)
         if got == _BUSY:

@@ -1,14 +1,14 @@
-"""Who sends how much: the sources that the flood guard has counted lately, and those it has banned.
+"""The flood guard's shared table of per-source datagram counts and bans.
 
-Sets of four places, in which all processes count by compare-and-swap alone. A source that finds its
-set taken displaces whoever is worth least: somebody of an earlier unit of time, then who has sent
-least, and a banned source only when all four are banned, the one whose ban ends first. What is lost
-by a death in between is a count.
+The table is four-way set-associative, and all processes update it by compare-and-swap only. A new
+source in a full set evicts the least valuable entry: first one from an earlier time unit, then the
+one with the lowest count. A banned source is evicted only if all four are banned, and then the one
+whose ban ends first. A crash loses at most a count.
 
-Sets of four places of 32 bytes from 4096 on, a power of two of them: u64 source · u32 unit of
-time, u32 count · u48 ms at which a ban ends, u16 hash of the banned source · 0. Compare-and-swap
-alone. Who takes a place over zeroes ban and count before it stores itself; a ban that a slow
-process writes into a place which has changed hands names another source and bans nobody.
+Layout: a power-of-two number of sets from offset 4096. A slot has 32 bytes: u64 source, u32 time
+unit, u32 count, u48 ban expiry in ms, u16 hash of the banned source, u64 0. The ban and count are
+cleared before a slot is reassigned. If a slow process writes a ban into a reassigned slot, the hash
+does not match and the ban has no effect.
 """
 
 from __future__ import annotations
@@ -21,9 +21,9 @@ KIND = b"sources"
 LAYOUT = "sets of 4: source u64, unit u32 count u32, ban u48 ms and u16 of its source, u64 0"
 
 GO_ON = 0
-OVER = 1  # it has just sent one more than is allowed in a unit: decide whether to ban it
+OVER = 1  # the source has just exceeded the limit; the caller decides on a ban
 BANNED = 2
-DISPLACED = 4  # added to the others: somebody who counted has been forgotten for it
+DISPLACED = 4  # flag: another active source was evicted
 
 _GO_ON = GO_ON
 _OVER = OVER
@@ -44,7 +44,10 @@ _BAN_WORTH = 1 << 32
 
 
 class Sources:
-    """The table. Times are monotonic milliseconds; `unit` is the length of one count, in ms."""
+    """The shared table of datagram counts and bans per source address.
+
+    Times are monotonic ms. A source may send `density` datagrams per `unit` ms.
+    """
 
     def __init__(self, arena: Arena, sets: int, seed: int, unit: int, density: int) -> None:
         self.arena = arena
@@ -57,7 +60,7 @@ class Sources:
     def create(
         path: str | None, capacity: int, *, unit: int, density: int, seed: int = 0
     ) -> Sources:
-        """Nobody yet; room for `capacity` sources or up to twice as many."""
+        """Create an empty table for `capacity` sources, rounded up to a power of two."""
         if capacity < 1 or unit < 1 or density < 1:
             raise ShmError("a table of sources needs room for one, a unit and a density")
         sets = 16
@@ -70,7 +73,7 @@ class Sources:
 
     @staticmethod
     def over(arena: Arena) -> Sources:
-        """The table in a mapping that others use; nothing in it changes."""
+        """Return the source table in an existing mapping, without modifying it."""
         header = layout.read(arena, KIND, LAYOUT)
         sets, unit, density = header.geometry[:3]
         layout.refuse_if(
@@ -79,7 +82,10 @@ class Sources:
         return Sources(arena, sets, header.seed, unit, density)
 
     def note(self, source: int, now_ms: int) -> int:
-        """Count one datagram of `source`: GO_ON, OVER or BANNED, perhaps with DISPLACED."""
+        """Count a datagram from `source`; return `GO_ON`, `OVER` or BANNED.
+
+        The flag `DISPLACED` is added if another source was evicted.
+        """
         first = self._set_of(source)
         at = first
         for _ in range(_WAYS):
@@ -102,15 +108,15 @@ class Sources:
             at += _PLACE
         ban = self.arena.u64(chosen + _BAN)
         old = self.arena.u64(chosen)
-        if old != source:  # else another process has just entered it, and may have banned it
-            self.arena.swap_u64(chosen + _BAN, ban, 0)  # but none that is newer
+        if old != source:  # otherwise another process just added it and may have banned it
+            self.arena.swap_u64(chosen + _BAN, ban, 0)  # keeps a newer ban
             self.arena.put_u64(chosen + _COUNT, 0)
         if self.arena.swap_u64(chosen, old, source):
             self._add(chosen, unit)
         return _GO_ON if least == 0 else _DISPLACED
 
     def _worth(self, at: int, unit: int, now_ms: int) -> int:
-        """What would be lost with a place: 0 nothing, then its count, then the ban's end."""
+        """Return a slot's eviction cost: 0 if stale, else its count, or more for an active ban."""
         source = self.arena.u64(at)
         if source == 0:
             return 0
@@ -120,7 +126,7 @@ class Sources:
         return word & _LOW if word >> 32 == unit else 0
 
     def _add(self, at: int, unit: int) -> int:
-        """One more in this unit of time; how many there are, or 0 if others raced for it."""
+        """Increment a slot's count for this time unit and return it; 0 on heavy contention."""
         unit &= _LOW
         for _ in range(_TRIES):
             word = self.arena.u64(at + _COUNT)
@@ -138,7 +144,7 @@ class Sources:
         return _SETS_AT + ((mixed >> 32) & (self.sets - 1)) * _SET
 
     def _tag(self, source: int) -> int:
-        """Which of the sources that have had this place a ban belongs to."""
+        """Return the 16-bit hash that ties a ban to its source, because slots are reused."""
         return ((((source ^ self.seed) * _SPREAD) & _WORD) >> 8) & _TAG
 
     def _place_of(self, source: int) -> int:
@@ -150,21 +156,21 @@ class Sources:
         return 0
 
     def ban(self, source: int, until_ms: int) -> bool:
-        """Ban a source that is counted; False when it has been displaced meanwhile."""
+        """Ban a source that is in the table; return False if it has been evicted meanwhile."""
         at = self._place_of(source)
         if at:
             self.arena.put_u64(at + _BAN, until_ms << 16 | self._tag(source))
-            self.arena.put_u64(at + _COUNT, 0)  # or it is never over again within this unit
+            self.arena.put_u64(at + _COUNT, 0)  # so the limit can trigger again in this time unit
         return at != 0
 
     def keep_out(self, source: int, until_ms: int, now_ms: int) -> bool:
-        """Ban a source that may never have sent anything; False when others race for its place."""
+        """Ban a source, adding it to the table if needed; False if it lost a race for a slot."""
         if self._place_of(source) == 0:
             self._enter(self._set_of(source), source, now_ms)
         return self.ban(source, until_ms)
 
     def lift(self, source: int, now_ms: int) -> bool:
-        """End a ban and count anew; False when there is none."""
+        """Lift a source's ban and reset its count; return False if it is not banned."""
         at = self._place_of(source)
         if at == 0 or not self._is_banned(at, source, now_ms):
             return False
@@ -173,7 +179,7 @@ class Sources:
         return True
 
     def banned(self, now_ms: int) -> list[tuple[int, int]]:
-        """The banned sources, each with the ms until its ban ends."""
+        """Return (source, remaining ms) for every banned source."""
         found = []
         for at in range(_SETS_AT, _SETS_AT + self.sets * _SET, _PLACE):
             source = self.arena.u64(at)

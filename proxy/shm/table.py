@@ -1,61 +1,50 @@
-"""A hash table of records in shared memory: any process may die at any instruction.
+"""A hash table in shared memory that stays consistent if any process dies at any instruction.
 
-A record is written whole into a free slot and then linked by one store, so it is there or not.
-Writers hold the robust lock of the record's stripe of buckets. Readers hold nothing: a stripe's
-epoch moves before any slot of it is reused, so what was copied under one epoch is as it was linked.
+A record is written completely into a free slot and then linked with one store. It is never changed
+in place, except for its `next` link.
 
-A writer holds one stripe and, inside it and for a few stores, one free list: never two of a kind.
-Nothing is allocated, logged or awaited under them. Taking a slot does not wait for a busy list
-but goes to the next of the four; giving one back to a busy list tries 200 times, then leaves the
-slot to the scavenger. Only when nothing else is left does taking wait, at most 20 ms.
+**Writers** hold the robust lock of the record's stripe and, for a few stores, the lock of one free
+list; never two locks of the same kind. No memory is allocated and nothing is logged or awaited
+under these locks. Slot allocation skips a locked list and tries the next of the four; only as a
+last resort does it wait, for at most 20 ms. Freeing tries the lock 200 times and then leaves the
+slot to the scavenger.
 
-Load the stripe's epoch, walk the chain, copy, load the epoch again: the same epoch means that no
-slot of this stripe was given back meanwhile, so what was copied is a record as it was linked.
-Otherwise try again, a hundred times, and then as a writer does. A record is never changed in
-place except its `next`, and the epoch has no "being written" value, so a dead or stopped writer
-cannot make a reader wait. Every reference and length is checked before it is followed: garbage is
-an answer, never a crash.
+**Readers** take no lock. They load the stripe's epoch, walk the chain, copy the record and load the
+epoch again. An unchanged epoch means that no slot of the stripe was freed meanwhile, so the copy is
+consistent. Otherwise they retry, and after 100 attempts they take the lock. The epoch has no "write
+in progress" value, so a dead or stalled writer cannot block a reader. Every reference and length is
+validated before use, so corrupt data never causes a crash.
 
-    step                                                                  killed after it
-                              put right by
-    1 lock the stripe                                                     nothing
-                              next writer: `EOWNERDEAD` → the stripe's chains verified, counted
-                              anew
-    2 compare the stamp                                                   nothing
-                              the same
-    3 lock a list; hash, generation, state = claimed                      slot claimed, still
-                              first of its list                    list: rebuilt from states;
-                              slot: scavenger
-    4 list head = next; unlock the list                                   slot claimed and nowhere
-                              scavenger
-    5 lengths, units, expiry, key, payload, checksum, next, state = live  the same: nobody can see
-                              it                              scavenger
-    6 bucket head, or predecessor's next, = new slot                      *the commit*: before it
-                              the old record, after it the new -
-    7 counts                                                              -
-                              repair of the stripe counts anew
-    8 epoch + 1                                                           the old slot live and
-                              nowhere                            scavenger
-    9 lock its list; next, state = free                                   free, not on the list
-                              list: rebuilt from states
-    10 list head = old slot; unlock; unlock the stripe                    nothing
-                              -
+The steps of a write, and the recovery if the writer is killed after each:
 
-Deleting is the same without 3 to 5. A list grows by: page word (compare-and-swap), links of its
-slots, list head; killed in between, the page's slots are free and not on the list, which is
-rebuilt from states.
+1. Lock the stripe. The next writer gets `EOWNERDEAD`, verifies the chains and recounts them.
+2. Compare the stamp. Recovery is as for step 1.
+3. Lock a free list; store hash, generation and state = claimed. The list is rebuilt from the slot
+states, and the scavenger frees the slot.
+4. Advance the list head and unlock the list. The scavenger frees the slot.
+5. Store lengths, units, expiry, key, payload, checksum, next and state = live. The record is still
+invisible, and the scavenger frees the slot.
+6. Point the bucket head or the predecessor at the new slot. This is the commit.
+7. Update the counts. The stripe repair recounts them.
+8. Increment the epoch. The scavenger frees the old slot, which is live but unlinked.
+9. Lock the old slot's free list; store next and state = free. The list is rebuilt.
+10. Make the old slot the list head; unlock the list and the stripe. Nothing is left to repair.
 
-The last slot of a list goes only to a record that replaces one of its size, so that a table in
-which nothing new fits still takes every refresh. A record for whose size there is no slot and no
-page takes a larger slot. When no page is nobody's, the scavenger gives back those in which every
-slot is free: under the list's lock word 580 is raised to the page's highest generation, the page
-zeroed, its word made 0, and the list rebuilt. `attach` does the same. Without this a burst of
-large records, long since expired, would keep all pages from the small ones.
+A delete omits steps 3 to 5. A free list grows by claiming a page word (compare-and-swap), linking
+the page's slots and setting the list head. After a crash in between, the list is rebuilt from the
+slot states.
 
-The state word decides: *free* means "on its page's list", anything else "not on it". So a list is
-rebuilt exactly, whatever its holder was doing. A slot that is not free and not in the chain of
-its hash, seen under that stripe's lock, is leaked: the scavenger (`repair.scavenge`, run by the
-timekeeper) takes it back. It also takes over the locks of the dead that nobody else came across.
+The last slot of a list is reserved for a record that replaces one of the same size, so a full table
+still accepts every refresh. A record takes a larger slot if its own size has no slot or page left.
+When no page is unassigned, the scavenger releases the pages whose slots are all free. Under the
+list's lock, it raises header word 580 to the page's highest generation, zeroes the page, clears its
+page word and rebuilds the list. `FileTable.attach` does the same. Otherwise a past burst of large
+records would keep all pages from small ones.
+
+The state word is authoritative: a slot belongs on its page's free list if and only if it is free,
+so a list can always be rebuilt exactly. A slot that is neither free nor in the chain of its hash,
+checked under the stripe's lock, is leaked. The scavenger (`repair.scavenge`, run by the timekeeper)
+frees it, and also recovers abandoned locks that no other process has touched.
 """
 
 from __future__ import annotations
@@ -65,7 +54,7 @@ from proxy.shm import layout
 from proxy.shm.arena import Arena
 from proxy.shm.chains import Chains
 
-_LOW = 0xFFFFFFFF  # a literal as large would be a Python number when compiled
+_LOW = 0xFFFFFFFF  # Cython would compile a literal this large to a Python int
 _LIVE = layout.LIVE
 _MAX_CHAIN = layout.MAX_CHAIN
 _NEXT = layout.NEXT
@@ -78,23 +67,23 @@ _EXPIRES_AT = layout.EXPIRES_AT
 _HEADER = layout.SLOT_HEADER
 _LINE = layout.LINE
 _PAGE = layout.PAGE_BYTES
-# A stripe's line: its lock, then these.
+# Offsets in a stripe's cache line, after its lock.
 _EPOCH = layout.BESIDE_LOCK
 _COUNT = layout.BESIDE_LOCK + 4
 _UNITS_SUM = layout.BESIDE_LOCK + 8
-# The header's words of a table; the page hint comes first.
+# Offsets of the table's words in the file header, after the page hint.
 _RECORDS_AT = layout.OWN_WORDS + 8
 _REPAIRS_AT = layout.OWN_WORDS + 16
 _RECOVERED_AT = layout.OWN_WORDS + 24
 _TOUCHED_AT = layout.OWN_WORDS + 32
-_BROKEN = 1  # no slot begins there
+_BROKEN = 1  # sentinel: never a valid slot offset
 _RETRIES = 100
-_WARMED = 7 * _LINE  # of a record: what most of them need
-_AHEAD = 32  # buckets whose records are asked for together
+_WARMED = 7 * _LINE  # bytes prefetched per record; enough for most
+_AHEAD = 32  # buckets prefetched together
 
 
 class Table(Chains):
-    """Keys to payloads, both bytes."""
+    """A crash-safe hash table in shared memory that maps byte keys to byte payloads."""
 
     KIND = b"table"
 
@@ -102,17 +91,17 @@ class Table(Chains):
         super().__init__(arena, geometry, seed)
         self.loaded: layout.Loaded | None = None
         self.scavenge_cursor = 0
-        self.committed = 0  # the stamp of the record that the last commit wrote
-        self.seen = 0  # of the one that read() has read last
+        self.committed = 0  # stamp of the record written by the last commit
+        self.seen = 0  # stamp of the record returned by the last `read`
 
     # -- records ---------------------------------------------------------------------------------
 
     def snapshot(self, key: bytes) -> tuple[bytes | None, int]:
-        """The payload of a key and the stamp of that very record; (None, 0) when absent."""
+        """Return a key's payload and its record stamp for `commit`, or (None, 0) if absent."""
         return self.read(key), self.seen
 
     def read(self, key: bytes) -> bytes | None:
-        """The payload of a key, None when absent; `seen` is the stamp of that very record."""
+        """Return a key's payload, or None if absent, and store the record's stamp in `seen`."""
         hash32 = self.hash_of(key)
         epoch_at = self.stripe_at(hash32) + _EPOCH
         for _attempt in range(_RETRIES):
@@ -136,9 +125,9 @@ class Table(Chains):
         return self._read_locked(key, hash32)
 
     def warm(self, keys: list[bytes]) -> int:
-        """Ask for the memory of records that are read next: what other cores wrote takes its time.
+        """Prefetch the records of `keys` into the CPU cache, without waiting.
 
-        All of it comes while the first ones are read, and none is waited for.
+        Memory last written by another core is slow to read; this lets the loads overlap.
         """
         for key in keys:
             hash32 = self.hash_of(key)
@@ -149,7 +138,7 @@ class Table(Chains):
         return 0
 
     def _warm_first(self, bucket: int) -> int:
-        """The same for the first record of a bucket, which for most is the only one."""
+        """Prefetch the first record of a bucket, which is usually the only one."""
         at = self.slabs.follow(self.bucket_at(bucket))
         if at != 0 and at <= self.arena.size - _WARMED:
             self.arena.warm(at, _WARMED)
@@ -158,9 +147,10 @@ class Table(Chains):
     def commit(
         self, key: bytes, stamp: int, payload: bytes | None, expires_at: int, units: int
     ) -> bool:
-        """Replace the record that `stamp` names, or False when another one is there by now.
+        """Replace the record that has `stamp`; return False if it has changed since it was read.
 
-        Stamp 0 inserts; payload None deletes. TableFull and LockTimeout leave everything as it was.
+        Stamp 0 inserts, and payload None deletes. TableFull and LockTimeout leave the table
+        unchanged.
         """
         hash32 = self.hash_of(key)
         stripe_at = self.stripe_at(hash32)
@@ -171,7 +161,7 @@ class Table(Chains):
             self.arena.unlock(stripe_at)
 
     def expires_at(self, key: bytes) -> int:
-        """When a record expires, in its writer's unit; 0 when absent."""
+        """Return a record's expiry time in the unit its writer uses, or 0 if it is absent."""
         for row in self._rows(self.hash_of(key) & self.bucket_mask, False, 0):
             if row[0] == key:
                 expires_at: int = row[2]
@@ -179,7 +169,7 @@ class Table(Chains):
         return 0
 
     def scan(self, cursor: int, limit: int) -> tuple[list[tuple[bytes, bytes]], int]:
-        """Records from `cursor` on, about `limit` of them, and the next cursor; 0 = begin, end."""
+        """Return about `limit` records from `cursor` on, and the next cursor (0: start or end)."""
         found: list[tuple[bytes, bytes]] = []
         bucket = cursor
         end = min(bucket + 16 * limit + 64, self.bucket_mask + 1)
@@ -195,11 +185,11 @@ class Table(Chains):
         return found, 0 if bucket > self.bucket_mask else bucket
 
     def in_bucket(self, bucket: int) -> list[tuple[bytes, bytes]]:
-        """The records of one bucket, for who looks at each at its own moment."""
+        """Return (key, payload) for all records in one bucket."""
         return [(row[0], row[1]) for row in self._rows(bucket, False, 0)]
 
     def scan_stripe(self, stripe: int) -> list[tuple[bytes, bytes]]:
-        """All records of one stripe: what a note of a whole stripe asks its readers to compare."""
+        """Return (key, payload) for all records in a stripe, to handle a whole-stripe change."""
         found: list[tuple[bytes, bytes]] = []
         for bucket in range(stripe, self.bucket_mask + 1, self.stripe_mask + 1):
             for row in self._rows(bucket, False, 0):
@@ -207,7 +197,7 @@ class Table(Chains):
         return found
 
     def due(self, now: int, cursor: int, limit: int) -> tuple[list[bytes], int]:
-        """Keys whose record expires at `now` or earlier; cursors as for scan()."""
+        """Return keys that expire at or before `now`, and the next cursor, as `scan` does."""
         found: list[bytes] = []
         bucket = cursor
         end = min(bucket + 64 * limit + 1024, self.bucket_mask + 1)
@@ -218,55 +208,55 @@ class Table(Chains):
             bucket += 1
         return found, 0 if bucket > self.bucket_mask else bucket
 
-    # -- figures ---------------------------------------------------------------------------------
+    # -- statistics ------------------------------------------------------------------------------
 
     @property
     def count(self) -> int:
-        """How many records there are."""
+        """The number of records in the table."""
         return self._sum_counts()
 
     @property
     def units(self) -> int:
-        """The sum of the records' units."""
+        """The sum of all records' units, a table-specific count such as live bindings."""
         lines = range(self.stripes_at, self.stripes_at + (self.stripe_mask + 1) * _LINE, _LINE)
         return sum(self.arena.u64(line + _UNITS_SUM) for line in lines)
 
     @property
     def used_bytes(self) -> int:
-        """Everything but the pages that no record ever needed."""
+        """The size of the file without its unassigned pages."""
         owned = sum(self.slabs.page_class(page) >= 0 for page in range(self.slabs.page_count))
         return self.slabs.pages_at + owned * layout.PAGE_BYTES
 
     @property
     def file_bytes(self) -> int:
-        """The size of the file."""
+        """The size of the file in bytes."""
         return self.arena.size
 
     @property
     def repairs(self) -> int:
-        """How many locks were taken over from processes that died holding them."""
+        """The number of locks recovered from processes that died holding them."""
         return self.arena.u64(_REPAIRS_AT)
 
     @property
     def leaks_recovered(self) -> int:
-        """How many slots of dead writers the scavenger took back."""
+        """The number of slots leaked by crashed writers that the scavenger has freed."""
         return self.arena.u64(_RECOVERED_AT)
 
     def touch(self, now: int) -> int:
-        """Say what earlier versions asked: until when everything is known; see continuity.py."""
+        """Store the time up to which the table is complete, which only older versions read."""
         self.arena.put_u64(_TOUCHED_AT, now)
         return 0
 
     def close(self, clean: bool = False) -> None:
-        """Unmap; `clean` when every other process has already left."""
+        """Unmap the table. Pass `clean` if all other processes have already closed it."""
         if clean:
             layout.set_clean(self.arena, True)
         self.arena.close()
 
-    # -- inside ----------------------------------------------------------------------------------
+    # -- internals -------------------------------------------------------------------------------
 
     def _read_locked(self, key: bytes, hash32: int) -> bytes | None:
-        """A reader that lost a hundred races, or met damage, reads as a writer would."""
+        """Read a record under the stripe lock, after lock-free reads failed or found damage."""
         stripe_at = self.stripe_at(hash32)
         self.acquire(hash32 & self.stripe_mask)
         try:
@@ -302,7 +292,7 @@ class Table(Chains):
             link_at = self.bucket_at(hash32)
             self.arena.put_u32(fresh + _NEXT, self.arena.u32(link_at))
             self.arena.put_u32(fresh + _STATE, _LIVE)
-            self.arena.put_u32(link_at, fresh >> 5)  # here the record begins to exist
+            self.arena.put_u32(link_at, fresh >> 5)  # commit point of an insert
             self.committed = self._stamp(fresh)
             if self.changes is not None:
                 self.changed_at = self.changes.note(self.table_id, key)
@@ -313,7 +303,7 @@ class Table(Chains):
         old_units = self.arena.u32(at + _UNITS)
         follows = self.arena.u32(at + _NEXT)
         if payload is None:
-            self.arena.put_u32(link_at, follows)  # here it ceases to exist
+            self.arena.put_u32(link_at, follows)  # commit point of a delete
             if self.changes is not None:
                 self.changed_at = self.changes.note(self.table_id, key)
             self._tally(hash32, -1, -old_units)
@@ -322,7 +312,7 @@ class Table(Chains):
             fresh = self._write(key, hash32, payload, expires_at, units, old_size)
             self.arena.put_u32(fresh + _NEXT, follows)
             self.arena.put_u32(fresh + _STATE, _LIVE)
-            self.arena.put_u32(link_at, fresh >> 5)  # here the new one replaces the old
+            self.arena.put_u32(link_at, fresh >> 5)  # commit point of a replacement
             self.committed = self._stamp(fresh)
             if self.changes is not None:
                 self.changed_at = self.changes.note(self.table_id, key)
@@ -332,7 +322,10 @@ class Table(Chains):
         return True
 
     def _admit(self) -> int:
-        """TableFull at capacity. The quick counter may drift when a writer dies; the sum cannot."""
+        """Raise TableFull if no record can be added.
+
+        The approximate count may drift after a crash, so the stripes are recounted first.
+        """
         if self.arena.u64(_RECORDS_AT) >= self.capacity:
             self.recount()
             if self.arena.u64(_RECORDS_AT) >= self.capacity:
@@ -350,7 +343,7 @@ class Table(Chains):
         units: int,
         replaces: int,
     ) -> int:
-        """A claimed slot holding the record, not yet linked."""
+        """Write a record into a newly allocated, still unlinked slot and return its offset."""
         key_length = len(key)
         length = len(payload)
         at = self.slabs.take(_HEADER + key_length + length, hash32, replaces)
@@ -367,13 +360,13 @@ class Table(Chains):
         stripe_at = self.stripe_at(hash32)
         if records != 0:
             count = self.arena.u32(stripe_at + _COUNT) + records
-            self.arena.put_u32(stripe_at + _COUNT, count & _LOW)  # below 0 only after damage
+            self.arena.put_u32(stripe_at + _COUNT, count & _LOW)  # negative only after corruption
             self.arena.add_u64(_RECORDS_AT, records)
         self.arena.count_u64(stripe_at + _UNITS_SUM, units)
         return 0
 
     def retire(self, at: int, hash32: int) -> bool:
-        """Give back a slot that is no longer linked; the stripe's lock is held."""
+        """Advance the stripe's epoch and free an unlinked slot. The stripe lock must be held."""
         epoch_at = self.stripe_at(hash32) + _EPOCH
         self.arena.put_u32(epoch_at, (self.arena.u32(epoch_at) + 1) & _LOW)
         return self.slabs.give(at)
@@ -396,9 +389,9 @@ class Table(Chains):
             self.arena.unlock(self.stripe_at(bucket))
 
     def _may_be_due(self, bucket: int, now: int) -> bool:
-        """A quick look without a lock: most buckets hold nothing, or nothing that is due.
+        """Return True if a bucket may hold an expired record; a quick check without a lock.
 
-        What changes meanwhile may be missed: the next look finds it.
+        A concurrent change may be missed, but the next check finds it.
         """
         at = self.slabs.follow(self.bucket_at(bucket))
         steps = 0

@@ -1,4 +1,4 @@
-"""The numbers by which the change ring knows tables and readers. Numbers are never given twice."""
+"""IDs of the tables and readers in the change ring. An ID is never reused."""
 
 from typing import Final
 

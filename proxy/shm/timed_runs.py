@@ -1,8 +1,8 @@
-"""Which work of the policy by the clock has begun when, and who is at it: no two ever are.
+"""Cross-process scheduling of a policy's periodic tasks, so that runs never overlap.
 
-The word of a name is the u48 monotonic ms at which its last run began, and the u16 row of the
-process that is at it (`processes.table`) and 1, 0 when it has ended. A run begins by
-compare-and-swap, so a death leaves a run that is under way by a process that is not.
+Each task has one word: the u48 monotonic ms at which its last run started, and the u16 process
+table row of the running process plus 1 (0 once the run has ended). A run starts with a
+compare-and-swap. After a crash, the word names a process that no longer exists.
 """
 
 from __future__ import annotations
@@ -16,19 +16,19 @@ _RUNNER: Final = 0xFFFF
 
 
 class TimedRuns:
-    """The runs of one node; times are monotonic milliseconds, `row` is that of this process."""
+    """The run state of a node's periodic tasks. Times are monotonic ms; `row` is this process."""
 
     def __init__(self, words: NamedWords, row: int) -> None:
         self._words = words
         self._arena = words.arena
         self._row = row
-        for at in words.words():  # whoever had this row before is at nothing any more
+        for at in words.words():  # end the runs of this row's previous process
             self._end(at)
 
     def begin(
         self, name: bytes, every_ms: int, now_ms: int, is_there: Callable[[int], bool]
     ) -> bool:
-        """Whether a run is due, nobody is at one, and this one is ours."""
+        """Claim a run of the named task; return True if it is due and not running elsewhere."""
         at = self._words.enter(name)
         word = self._arena.u64(at)
         runner = word & _RUNNER
@@ -37,7 +37,7 @@ class TimedRuns:
         return self._arena.swap_u64(at, word, now_ms << 16 | self._row + 1)
 
     def end(self, name: bytes) -> None:
-        """Our run is over."""
+        """Mark this process's run of the named task as finished."""
         at = self._words.find(name)
         if at:
             self._end(at)

@@ -1,32 +1,32 @@
-"""Little-endian numbers in the bytes of a record."""
+"""Helpers that read and write little-endian integers in record bytes."""
 
 from __future__ import annotations
 
-LOW = 0xFFFF_FFFF  # a literal as large would be a Python number when compiled
+LOW = 0xFFFF_FFFF  # Cython would compile a literal this large to a Python int
 
 
 def blank(size: int) -> bytearray:
-    """So many bytes of zero, to be written to."""
+    """Return a zero-filled, writable buffer of `size` bytes."""
     return bytearray(size)
 
 
 def drafted(record: bytes) -> bytearray:
-    """A record as it may be changed."""
+    """Return a writable copy of a record."""
     return bytearray(record)
 
 
 def fixed(draft: bytearray) -> bytes:
-    """A record that has been changed, as it stays."""
+    """Return an immutable copy of a buffer."""
     return bytes(draft)
 
 
 def get_u16(p: bytes | bytearray, at: int) -> int:
-    """An unsigned 16-bit number at `at`."""
+    """Read an unsigned little-endian 16-bit integer at offset `at`."""
     return p[at] | p[at + 1] << 8
 
 
 def get_u32(p: bytes | bytearray, at: int) -> int:
-    """An unsigned 32-bit number at `at`."""
+    """Read an unsigned little-endian 32-bit integer at offset `at`."""
     value = p[at + 3]
     value = value << 8 | p[at + 2]
     value = value << 8 | p[at + 1]
@@ -34,19 +34,19 @@ def get_u32(p: bytes | bytearray, at: int) -> int:
 
 
 def get_u64(p: bytes | bytearray, at: int) -> int:
-    """An unsigned 64-bit number at `at`."""
+    """Read an unsigned little-endian 64-bit integer at offset `at`."""
     high = get_u32(p, at + 4)
     return high << 32 | get_u32(p, at)
 
 
 def put_u16(p: bytearray, at: int, value: int) -> None:
-    """Store an unsigned 16-bit number."""
+    """Write an unsigned little-endian 16-bit integer at offset `at`."""
     p[at] = value & 0xFF
     p[at + 1] = value >> 8 & 0xFF
 
 
 def put_u32(p: bytearray, at: int, value: int) -> None:
-    """Store an unsigned 32-bit number."""
+    """Write an unsigned little-endian 32-bit integer at offset `at`."""
     p[at] = value & 0xFF
     p[at + 1] = value >> 8 & 0xFF
     p[at + 2] = value >> 16 & 0xFF
@@ -54,10 +54,10 @@ def put_u32(p: bytearray, at: int, value: int) -> None:
 
 
 def put_u64(p: bytearray, at: int, value: int) -> None:
-    """Store an unsigned 64-bit number."""
+    """Write an unsigned little-endian 64-bit integer at offset `at`."""
     put_u32(p, at, value & LOW)
     put_u32(p, at + 4, value >> 32)
 
 
 def warm(p: bytes | bytearray, at: int) -> None:
-    """Ask the machine for the memory at `at`, which is needed soon."""
+    """Prefetch `p[at]` into the CPU cache. Does nothing in pure Python."""

@@ -1,20 +1,18 @@
-"""The places of workers: what the supervisor has ordered each to do, and how far it has come.
+"""The shared table of the supervisor's commands to workers and of each worker's phase.
 
-Each word has one writer: orders are the supervisor's, phases the worker's. `version` moves with
-every change that others have to see; who has seen it says so.
+Each worker has a slot, with an inbox, a wake-up channel, a set of draining calls and a process
+table row. Every word has one writer: the supervisor writes commands and the worker writes its
+phase. `version` increases with every change that workers must see, and each worker acknowledges it.
 
-    workers.table  4096 u32 version · u32 stopping | 4160 192 places, 64 B each: u32 generation ·
-            u32 order · u32 phase · u32 version seen
-                   · u32 calls under way · u64 at 24 listeners still read · u64 drops of its
-            sockets before it
+Layout of `workers.table`: u32 version and u32 stopping flag at 4096, then 192 slots of 64 bytes
+from 4160. A slot has u32 generation, u32 command, u32 phase, u32 acknowledged version and u32
+active calls; at 24, the u64 mask of listeners still read; then the u64 baseline of its sockets'
+drop count.
 
-A worker has a place: an inbox, a wake-up, a set of kept calls, a row of the process table. The
-order is the supervisor's word, the phase the worker's; who has taken notice of the version says
-so. A worker that hands over puts the Call-IDs of its transactions into its set and then says that
-it drains. From then on whoever receives something for one of them leaves it in that worker's
-inbox. The set has one writer, each change is one store, and 0 and 1 as hashes stand for 2 and 3.
-What dies leaves a set that can be read; the supervisor tells everybody not to look there any
-more.
+A worker that hands over puts the Call-IDs of its transactions into its set and then reports that it
+is draining. From then on, other workers pass messages for those calls to its inbox. The set has one
+writer and each change is one store; hashes 0 and 1 are stored as 2 and 3. A crash leaves the set
+readable, and the supervisor tells the other workers to stop consulting it.
 """
 
 from __future__ import annotations
@@ -28,7 +26,7 @@ from proxy.shm.arena import Arena
 
 KIND: Final = b"places"
 LAYOUT: Final = "u32 version stopping | 64 each: u32 generation order phase seen live, u64 x 2"
-PLACES: Final = 192  # for three generations of as many workers as there may be
+PLACES: Final = 192  # three generations of the maximum number of workers
 
 _VERSION_AT: Final = layout.HEADER_BYTES
 _STOPPING_AT: Final = _VERSION_AT + 4
@@ -41,30 +39,30 @@ _SEEN: Final = 12
 _LIVE: Final = 16
 _LISTENERS: Final = 24
 _DROPS: Final = 32
-_UNKNOWN: Final = 1 << 63  # less than which nobody has dropped
+_UNKNOWN: Final = 1 << 63  # marks an unset drop count
 _WORD: Final = (1 << 64) - 1
 
 
 class WorkerCommand(enum.IntEnum):
-    """What the supervisor wants of the worker in a place."""
+    """The supervisor's command to the worker in a slot."""
 
-    GONE = 0  # there is none
-    PREPARE = 1  # make everything ready, read nothing
+    GONE = 0  # the slot has no worker
+    PREPARE = 1  # initialise, but do not read the sockets yet
     SERVE = 2
-    DRAIN = 3  # others read the sockets now; go on with the calls that are under way
-    CLOSE = 4  # as before, and nobody sends it anything any more
-    REFUSE = 5  # read on, but take on nothing new: the server stops
-    LEAVE = 6  # see to what is in the inbox, and end
+    DRAIN = 3  # other workers read the sockets; finish the active calls
+    CLOSE = 4  # like DRAIN, but no more messages are passed to it
+    REFUSE = 5  # keep reading but reject new work, because the server is stopping
+    LEAVE = 6  # process the inbox and exit
 
 
 class WorkerPhase(enum.IntEnum):
-    """How far a worker has come."""
+    """The lifecycle phase that a worker reports to the supervisor."""
 
     BEGINNING = 0
-    READY = 1  # to serve, when it may
+    READY = 1  # waiting for the command to serve
     SERVING = 2
-    DRAINING = 3  # takes on nothing new, and has calls under way
-    EMPTY = 4  # takes on nothing new, and has nothing left
+    DRAINING = 3  # accepts no new work and has active calls
+    EMPTY = 4  # accepts no new work and has no calls left
 
 
 SERVED_BY: Final = frozenset(
@@ -73,7 +71,7 @@ SERVED_BY: Final = frozenset(
 
 
 class WorkerTable:
-    """The page of all places."""
+    """The shared table of worker slots, with each worker's command and phase."""
 
     def __init__(self, arena: Arena) -> None:
         self.arena = arena
@@ -81,7 +79,7 @@ class WorkerTable:
 
     @staticmethod
     def create(path: str | None = None) -> WorkerTable:
-        """A page without workers; without a path it lives in the family."""
+        """Create a table without workers; anonymous shared memory if `path` is None."""
         size = _PLACES_AT + PLACES * _PLACE
         arena = layout.allocate(path, size)
         layout.write(arena, KIND, LAYOUT, (PLACES,))
@@ -89,7 +87,7 @@ class WorkerTable:
 
     @staticmethod
     def over(arena: Arena) -> WorkerTable:
-        """The page in a mapping that others use; nothing in it changes."""
+        """Return the worker table in an existing mapping, without modifying it."""
         header = layout.read(arena, KIND, LAYOUT)
         layout.refuse_if(
             arena, header.geometry[0] != PLACES or arena.size != _PLACES_AT + PLACES * _PLACE
@@ -98,19 +96,19 @@ class WorkerTable:
 
     @property
     def version(self) -> int:
-        """Moves with every change of the supervisor's."""
+        """A counter that the supervisor increments to announce a change."""
         return self.arena.u32(_VERSION_AT)
 
-    # -- the supervisor ----------------------------------------------------------------------------
+    # -- written by the supervisor -----------------------------------------------------------------
 
     def announce(self) -> int:
-        """Let everybody look; the version that they will have seen then."""
+        """Increment the version so that all workers reread the table; return the new version."""
         version = self.version + 1 & 0xFFFFFFFF
         self.arena.put_u32(_VERSION_AT, version)
         return version
 
     def enter(self, place: int, generation: int, order: WorkerCommand) -> None:
-        """A worker of this generation is going to be here."""
+        """Initialise a slot for a new worker of this generation."""
         at = _at(place)
         self.arena.put_u32(at + _GENERATION, generation)
         self.arena.put_u32(at + _LIVE, 0)
@@ -120,82 +118,82 @@ class WorkerTable:
         self.order(place, order)
 
     def begin(self, place: int) -> None:
-        """The worker here is a new process."""
+        """Reset a slot's phase and acknowledged version for a newly started process."""
         at = _at(place)
         self.arena.put_u32(at + _PHASE, WorkerPhase.BEGINNING)
         self.arena.put_u32(at + _SEEN, self.version)
 
     def order(self, place: int, order: WorkerCommand) -> None:
-        """What the worker here has to do."""
+        """Set the command for the worker in a slot."""
         self.arena.put_u32(_at(place) + _ORDER, order)
 
     def stop(self) -> None:
-        """The server stops: nobody waits for what may be sent again."""
+        """Flag that the server is stopping, so workers need not wait for retransmissions."""
         self.arena.put_u32(_STOPPING_AT, 1)
 
     def leave_listeners(self, place: int, listeners: int) -> None:
-        """Which listeners, by the bits of its own numbers, a worker reads that has handed over."""
+        """Set the mask of listeners that a draining worker still reads, in its numbering."""
         self.arena.put_u64(_at(place) + _LISTENERS, listeners)
 
-    # -- the worker --------------------------------------------------------------------------------
+    # -- written by the worker ---------------------------------------------------------------------
 
     def reach(self, place: int, phase: WorkerPhase, live: int = 0) -> None:
-        """How far it has come, and how many calls it still has under way."""
+        """Report a worker's phase and its number of active calls."""
         self.arena.put_u32(_at(place) + _LIVE, min(live, 0xFFFFFFFF))
         self.arena.put_u32(_at(place) + _PHASE, phase)
 
     def note_drops(self, place: int, before: int) -> None:
-        """What its sockets had dropped before; for who comes here after a kill."""
+        """Store the baseline drop count of a worker's sockets, for its successor after a kill."""
         self.arena.put_u64(_at(place) + _DROPS, before & _WORD)
 
     def drops(self, place: int) -> int | None:
-        """As note_drops() left it; None: nobody has."""
+        """Return the stored baseline drop count of a worker's sockets, or None if unset."""
         word = self.arena.u64(_at(place) + _DROPS)
         if word == _UNKNOWN:
             return None
         return word if word < _UNKNOWN else word - _WORD - 1
 
     def see(self, place: int, version: int) -> None:
-        """What had been announced by then has been done here."""
+        """Acknowledge that a worker has applied all changes up to `version`."""
         self.arena.put_u32(_at(place) + _SEEN, version)
 
-    # -- everybody ---------------------------------------------------------------------------------
+    # -- read by any process -----------------------------------------------------------------------
 
     def ordered(self, place: int) -> WorkerCommand:
-        """What the worker here has to do."""
+        """Return the current command for the worker in a slot."""
         return WorkerCommand(self.arena.u32(_at(place) + _ORDER))
 
     @property
     def stopping(self) -> bool:
-        """Whether the server stops."""
+        """True if the server is shutting down."""
         return self.arena.u32(_STOPPING_AT) != 0
 
     def phase(self, place: int) -> WorkerPhase:
-        """How far it has come."""
+        """Return the phase that the worker in a slot has reported."""
         return WorkerPhase(self.arena.u32(_at(place) + _PHASE))
 
     def seen(self, place: int) -> int:
-        """The last version that it has taken notice of."""
+        """Return the last version that the worker in a slot has acknowledged."""
         return self.arena.u32(_at(place) + _SEEN)
 
     def live(self, place: int) -> int:
-        """How many calls a worker that takes on no more has under way."""
+        """Return the number of calls that a draining worker still has."""
         return self.arena.u32(_at(place) + _LIVE)
 
     def listeners(self, place: int) -> int:
-        """As leave_listeners() left them."""
+        """Return the bit mask of listeners that a draining worker still reads."""
         return self.arena.u64(_at(place) + _LISTENERS)
 
     def generation(self, place: int) -> int:
-        """Of the worker here; it means something while there is one."""
+        """Return the generation of the worker in a slot; meaningless for an empty slot."""
         return self.arena.u32(_at(place) + _GENERATION)
 
     def at_work(self) -> list[int]:
-        """The places whose workers serve calls, all or only some."""
+        """Return the slots whose workers handle calls, including those that are draining."""
         return self._know()[1]
 
     def draining(self) -> list[int]:
-        """The places whose workers have handed over: their kept calls are theirs."""
+        """Return the slots whose workers have handed over but still handle their active calls."""
         return self._know()[2]
 
     def _know(self) -> tuple[int, list[int], list[int]]:

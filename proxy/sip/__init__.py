@@ -1,1 +1,1 @@
-"""The SIP core: bytes in, offsets and values out, bytes again."""
+"""SIP message parsing and serialization, based on offsets into the received bytes."""

@@ -1,4 +1,4 @@
-"""Types of Address."""
+"""Cython declarations for `Address`."""
 
 cimport cython
 

@@ -1,8 +1,8 @@
-"""An IP address and port as the kernel, a header and a log line each want it.
+"""A transport address (IP address and port) in sockaddr, header and log formats.
 
-Behind the sockaddr of anything but UDP stands a tail: the transport (u8), the number of an open
-connection or 0 (u64), and the name that its certificate has to bear. So whatever carries an address
-carries the way to it as well, and two connections from one port are two addresses.
+For transports other than UDP, the sockaddr is followed by the transport (u8), the flow ID of an
+open connection or 0 (u64), and the name that the TLS certificate must match. An address therefore
+also identifies its connection, and two connections from the same port are different addresses.
 """
 
 from __future__ import annotations
@@ -17,20 +17,20 @@ from proxy.constants import TRANSPORTS, UDP
 _FAMILY_V4 = 2  # Linux AF_INET, AF_INET6
 _FAMILY_V6 = 10
 _TAIL = struct.Struct("<BQ")
-_INTERNED = 65_536  # addresses kept; the whole cache is dropped when full, so no flood can grow it
+_INTERNED = 65_536  # cache size; it is cleared when full, so a flood cannot grow it
 
 _by_text: dict[tuple[bytes, int], Address] = {}
 _by_sockaddr: dict[bytes, Address] = {}
-_recent: list[Address | None] = [None] * 256  # of those, found without a hash of the bytes
+_recent: list[Address | None] = [None] * 256  # front cache that avoids hashing the bytes
 
 
 @cython.no_gc
 @cython.cclass
 class Address:
-    """An immutable value: host text, port, the raw sockaddr and `host:port`.
+    """An immutable transport address: host, port, transport, flow and raw sockaddr.
 
-    `reach` follows `sip:` in a URI that leads there, over the same connection if it has one; `way`
-    is how our Via names that connection, once it has been wanted.
+    `reach` is the text after `sip:` in a URI that leads to this address, over the same connection
+    if there is one. `way` caches how our Via identifies that connection.
     """
 
     __slots__ = (
@@ -63,12 +63,12 @@ class Address:
 
     @staticmethod
     def parse(host: bytes, port: int) -> Address:
-        """The address of a literal, brackets optional; ValueError for anything else."""
+        """Parse an IP literal (brackets optional) and a port; raise ValueError if invalid."""
         return address_of(host, port)
 
     @staticmethod
     def from_sockaddr(raw: bytes) -> Address:
-        """The address in a Linux sockaddr_in or sockaddr_in6; ValueError for anything else."""
+        """Return the address in a Linux sockaddr_in or sockaddr_in6; ValueError if invalid."""
         return address_from(raw)
 
     def __eq__(self, other: object) -> bool:
@@ -85,14 +85,14 @@ class Address:
 
 
 def address_of(host: bytes, port: int) -> Address:
-    """As `Address.parse`."""
+    """Return the cached `Address` for an IP literal and port; raise ValueError if invalid."""
     found = _by_text.get((host, port))
     if found is not None:
         return found
     if not 0 <= port <= 65535:
         raise ValueError(f"{port} is not a port")
     text = host[1:-1] if host[:1] == b"[" and host[-1:] == b"]" else host
-    # A zone means nothing outside the host that wrote it (RFC 4007 §6).
+    # A zone ID is meaningless outside the host that wrote it (RFC 4007 §6).
     if b"%" in text or len(text) > 45:
         raise ValueError(f"{host!r} is not an IP address")
     text = text.replace(b":::", b"::")  # RFC 5118 §4.10
@@ -108,12 +108,12 @@ def address_of(host: bytes, port: int) -> Address:
 
 
 def address_from(raw: bytes) -> Address:
-    """As `Address.from_sockaddr`."""
+    """Return the cached `Address` for a raw sockaddr; raise ValueError if invalid."""
     p = raw
     size = len(raw)
     if size < 16:
-        return _build(raw)  # which says what is wrong with it
-    # the port, and the end of an IPv4 host or (five from the end) of an IPv6 host
+        return _build(raw)  # raises ValueError
+    # Hash the port and the last bytes of the IPv4 or IPv6 host.
     slot = (p[3] + 31 * p[2] + 7 * p[7] + 113 * p[6] + 13 * p[size - 5]) & 255
     found = _recent[slot]
     if found is not None and found.sockaddr == raw:
@@ -130,23 +130,23 @@ def address_from(raw: bytes) -> Address:
 
 
 def address_once(raw: bytes) -> Address:
-    """As address_from, for one that nobody will ask for again; an IPv6 zone is left out."""
+    """Return the `Address` for a raw sockaddr without caching it, and without an IPv6 zone."""
     return _build(raw[:24] + bytes(4) if len(raw) == 28 else raw)
 
 
 def address_by(address: Address, transport: int, flow: int = 0, name: bytes = b"") -> Address:
-    """The same host and port by another transport; `flow` is the number of the connection."""
+    """Return the same host and port with another transport, flow ID and TLS name."""
     return address_from(sockaddr_by(address, transport, flow) + name)
 
 
 def sockaddr_by(address: Address, transport: int, flow: int = 0) -> bytes:
-    """Its sockaddr alone, for who would need an address just once."""
+    """Return the raw sockaddr for another transport and flow, without creating an `Address`."""
     raw = address.sockaddr[: 28 if address.is_v6 else 16]
     return raw if transport == UDP else raw + _TAIL.pack(transport, flow)
 
 
 def address_reached(reach: bytes) -> Address | None:
-    """The address of a `reach` that names a transport; None for any other text."""
+    """Parse "host:port;transport=...[;flow=...]" into an address; None for any other text."""
     hostport, _, params = reach.partition(b";transport=")
     transport, _, flow = params.partition(b";flow=")
     if transport not in TRANSPORTS:
@@ -155,7 +155,7 @@ def address_reached(reach: bytes) -> Address | None:
     try:
         address = address_of(host, int(port))
         return address_by(address, TRANSPORTS.index(transport), int(flow or b"0", 16))
-    except (ValueError, OverflowError, struct.error):  # no number, or one that does not fit
+    except (ValueError, OverflowError, struct.error):  # not a number, or out of range
         return None
 
 
@@ -180,7 +180,7 @@ def _build(raw: bytes) -> Address:
     elif family == _FAMILY_V6 and len(raw) >= 28:
         made.is_v6 = True
         made.host = IPv6Address(raw[8:24]).compressed.encode("ascii")
-        # The flow label is not part of whom it is; the scope of a link-local address is.
+        # The flow label is not part of the address's identity, but a link-local scope is.
         made.sockaddr = raw[:4] + bytes(4) + raw[8:28]
         tail = raw[28:]
         made.is_unicast = raw[8] != 0xFF and any(raw[8:24])
@@ -189,7 +189,7 @@ def _build(raw: bytes) -> Address:
         raise ValueError("not a sockaddr_in or sockaddr_in6")
     made.port = raw[2] << 8 | raw[3]
     made.hostport = b"%b:%d" % (bracketed, made.port)
-    # What completes `;rport` in a Via (RFC 3581 §4; no brackets, RFC 5118 §4.5).
+    # The text that completes `;rport` in a Via (RFC 3581 §4; no brackets, RFC 5118 §4.5).
     made.rport_received = b"=%d;received=%b" % (made.port, made.host)
     made.reach = made.hostport
     made.transport = UDP

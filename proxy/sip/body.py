@@ -1,4 +1,4 @@
-"""A message with another body. Its header lines keep their places, for whoever counts them."""
+"""Replacement of a message's body, keeping its header lines in their positions."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ _TYPE: Final = re.compile(rb"(?im)^(content-type|c)[ \t]*:[^\r\n]*(?:\r?\n[ \t][
 
 
 def with_body(message: Message, body: bytes, content_type: bytes = b"") -> Message:
-    """The message with this body, and with its type if that is another."""
+    """Return a copy of the message with a new body and, if given, a new Content-Type."""
     head = message.data[message.start : message.body_start].rstrip(b"\r\n") + b"\r\n"
     head = _with_line(head, _LENGTH, b"Content-Length", b"%d" % len(body))
     if content_type:
@@ -21,6 +21,6 @@ def with_body(message: Message, body: bytes, content_type: bytes = b"") -> Messa
 
 
 def _with_line(head: bytes, line: re.Pattern[bytes], name: bytes, value: bytes) -> bytes:
-    """Another value for a header; if there is none it comes last."""
+    """Replace a header's value in `head`, or append the header if it is missing."""
     changed, found = line.subn(lambda known: known[1] + b": " + value, head, count=1)
     return changed if found else head + name + b": " + value + b"\r\n"

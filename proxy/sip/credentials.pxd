@@ -1,4 +1,4 @@
-"""Types of credentials."""
+"""Cython declarations for the Digest credentials parser."""
 
 cimport cython
 

@@ -1,7 +1,7 @@
-"""The credentials of Authorization and Proxy-Authorization (RFC 3261 §22, RFC 7616, RFC 8760).
+"""Parser for Authorization and Proxy-Authorization (RFC 3261 §22, RFC 7616, RFC 8760).
 
-Everything in them comes from whoever wants to get in. A value with two readings is refused, so
-that nobody behind us, and no database, can understand another user than we have checked.
+The input is untrusted. Ambiguous values are rejected, so that no downstream server or database can
+read a different user than the one that was authenticated.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ _NUMBERS = {name.lower(): number for number, name in NAMES.items()}
 _SIZES = SIZES
 _QOPS = {b"auth": 1, b"auth-int": 2}
 
-# The parameters we read, by position in `found`.
+# Indexes in `found` of the parameters that are read.
 _USERNAME, _REALM, _NONCE, _URI, _RESPONSE, _ALGORITHM = 0, 1, 2, 3, 4, 5
 _CNONCE, _OPAQUE, _QOP, _NC, _OTHER_NAME = 6, 7, 8, 9, 10
 _WORDS = (
@@ -37,7 +37,7 @@ _WORDS = (
 @cython.freelist(16)
 @cython.cclass
 class Credentials:
-    """One Digest credential; texts without their quotes, `response` in lower case."""
+    """Parsed Digest credentials, with values unquoted and `response` in lower case."""
 
     __slots__ = (
         "algorithm",
@@ -58,7 +58,7 @@ class Credentials:
     nonce: bytes
     uri: bytes
     response: bytes  # empty in the first REGISTER of an IMS phone (3GPP TS 24.229 §5.1.1.2)
-    algorithm: int  # 0: one that we do not know
+    algorithm: int  # 0: unknown algorithm
     qop: int  # 0 none (RFC 2069), 1 auth, 2 auth-int
     qop_text: bytes
     nc: int
@@ -67,7 +67,7 @@ class Credentials:
 
 
 def parse_credentials(value: bytes) -> Credentials | None:
-    """The credentials of one header line; None for another scheme than Digest, which is ignored."""
+    """Parse an Authorization header value; return None if the scheme is not Digest."""
     p = value
     if not cython.compiled:
         p = value + b"\0"
@@ -79,7 +79,7 @@ def parse_credentials(value: bytes) -> Credentials | None:
     count = 0
     i = skip_lws(p, 6, end)
     while i < end:
-        if p[i] == ord(","):  # an empty element of a list (RFC 7230 §7) is nothing
+        if p[i] == ord(","):  # skip empty list elements (RFC 7230 §7)
             i = skip_lws(p, i + 1, end)
             continue
         count += 1
@@ -100,7 +100,7 @@ def parse_credentials(value: bytes) -> Credentials | None:
 
 
 def _slot_of(p: bytes, start: int, end: int) -> int:
-    """The position of a parameter name in `found`, -1 for one that we do not read."""
+    """Return the index in `found` for a parameter name, or -1 for an ignored parameter."""
     length = end - start
     first = p[start] | 32
     slot = -1
@@ -120,7 +120,7 @@ def _slot_of(p: bytes, start: int, end: int) -> int:
 
 
 def _text(value: bytes, p: bytes, start: int, end: int) -> bytes:
-    """A parameter's text. A quoted-pair means one thing to some parsers and another to others."""
+    """Return a parameter value without quotes. Reject quoted-pairs, which parsers disagree on."""
     if p[start] == ord('"'):
         text = cut(value, start + 1, end - 1)
         if text.find(b"\\") >= 0:
@@ -130,7 +130,7 @@ def _text(value: bytes, p: bytes, start: int, end: int) -> bytes:
 
 
 def _credentials(found: list[bytes | None]) -> Credentials:
-    """What the parameters say together."""
+    """Validate the collected parameters and build `Credentials` from them."""
     made = Credentials.__new__(Credentials)
     if found[_OTHER_NAME] is not None:  # RFC 7616 §3.4; not in SIP (RFC 8760 §2.7)
         raise BadMessage("Credentials with a username*")
@@ -160,7 +160,10 @@ def _required(found: list[bytes | None], slot: int, name: str, limit: int) -> by
 
 
 def _check_username(username: bytes) -> int:
-    """A name that every database reads as we do: UTF-8 without control characters."""
+    """Reject a user name that is not UTF-8 or has control characters.
+
+    A database might interpret such a name differently.
+    """
     p = username
     for i in range(len(username)):
         if p[i] < 32 or p[i] == 127:
@@ -184,7 +187,7 @@ def _check_hex(text: bytes, size: int, name: str) -> int:
 
 
 def _read_qop(made: Credentials, found: list[bytes | None]) -> int:
-    """qop brings nc and cnonce along (RFC 7616 §3.4); without it there is neither."""
+    """Read qop and the nc and cnonce parameters that it requires (RFC 7616 §3.4)."""
     qop = found[_QOP]
     made.qop = made.nc = 0
     made.qop_text = made.nc_text = made.cnonce = b""

@@ -1,4 +1,4 @@
-"""Types of digest authentication."""
+"""Cython declarations for digest authentication."""
 
 cimport cython
 

@@ -1,4 +1,4 @@
-"""Digest access authentication: challenges and the responses to them (RFC 7616, RFC 8760)."""
+"""Server-side digest authentication: challenges and verification (RFC 7616, RFC 8760)."""
 
 from __future__ import annotations
 
@@ -27,17 +27,17 @@ _HASH = (
     hashlib.sha256,
     partial(hashlib.new, HASHES[2]),
 )
-NOBODY = (b"0" * 32, b"0" * 64, b"0" * 64)  # the HA1s of a user who does not exist
+NOBODY = (b"0" * 32, b"0" * 64, b"0" * 64)  # placeholder HA1s for an unknown user
 
 
 def ha1_of(kind: int, username: bytes, realm: bytes, password: bytes) -> bytes:
-    """What stands for a password (RFC 7616 §3.4.2), by the number of a hash in HASHES."""
+    """Compute HA1 (RFC 7616 §3.4.2) with the hash function at index `kind` in `HASHES`."""
     text: str = _HASH[kind](b":".join((username, realm, password))).hexdigest()
     return text.encode()
 
 
 def ha1s_of(username: bytes, realm: bytes, password: bytes) -> tuple[bytes, bytes, bytes]:
-    """The HA1 of a password under each hash."""
+    """Compute a password's HA1 with MD5, SHA-256 and SHA-512-256."""
     return (
         ha1_of(0, username, realm, password),
         ha1_of(1, username, realm, password),
@@ -46,10 +46,10 @@ def ha1s_of(username: bytes, realm: bytes, password: bytes) -> tuple[bytes, byte
 
 
 def challenge(realm: bytes, nonce: bytes, algorithm: int, qop: bytes, stale: bool) -> bytes:
-    """The value of a WWW-Authenticate or Proxy-Authenticate header.
+    """Build the value of a WWW-Authenticate or Proxy-Authenticate header.
 
-    No `opaque`: the nonce itself says all we need, and a challenge must not be much larger than
-    what it answers. Without `qop` it is the form of RFC 2069.
+    `opaque` is omitted: the nonce carries all necessary state, and a challenge must not be much
+    larger than the request. Without `qop`, the result has the RFC 2069 form.
     """
     value = b'Digest realm="%b", nonce="%b"' % (realm, nonce)
     if qop:
@@ -59,14 +59,14 @@ def challenge(realm: bytes, nonce: bytes, algorithm: int, qop: bytes, stale: boo
 
 
 class Verifier:
-    """Computes the responses that were expected; remembers the part that has no secret in it."""
+    """A verifier of digest responses that caches H(A2), which contains no secret."""
 
     def __init__(self) -> None:
-        self.hashes = 0  # how many have been computed with a secret in them
+        self.hashes = 0  # number of hashes computed over a secret
         self._targets: tuple[dict[bytes, bytes], ...] = ({}, {}, {})
 
     def expected(self, given: Credentials, method: bytes, body: bytes, ha1: bytes) -> bytes:
-        """The response that a client with this HA1 would have given (RFC 7616 §3.4.1)."""
+        """Compute the digest response expected from a client with this HA1 (RFC 7616 §3.4.1)."""
         kind = _HASH_OF[given.algorithm]
         hashed = _HASH[kind]
         if given.algorithm in _IS_SESS:
@@ -81,11 +81,11 @@ class Verifier:
         return hashed(text).hexdigest().encode()
 
     def matches(self, given: Credentials, method: bytes, body: bytes, ha1: bytes) -> bool:
-        """Whether the response was made with this HA1; as long for a wrong one as for a right."""
+        """Return True if the digest response was made with this HA1, comparing in constant time."""
         return compare_digest(self.expected(given, method, body, ha1), given.response)
 
     def _a2(self, given: Credentials, kind: int, method: bytes, body: bytes) -> bytes:
-        """H(A2): the same for all phones that register at one domain."""
+        """Return H(A2), cached because all phones that register at one domain share it."""
         text = method + b":" + given.uri
         if given.qop == _AUTH_INT:
             text += b":" + _HASH[kind](body).hexdigest().encode()

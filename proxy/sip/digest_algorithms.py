@@ -1,4 +1,4 @@
-"""The algorithms of RFC 8760 by number, and what follows from each."""
+"""IDs and properties of the digest algorithms of RFC 8760."""
 
 from __future__ import annotations
 
@@ -19,11 +19,11 @@ NAMES: Final[dict[int, bytes]] = {
     SHA_512_256: b"SHA-512-256",
     SHA_512_256_SESS: b"SHA-512-256-sess",
 }
-# Hexadecimal digits of a response, by number.
+# Length of the response in hex digits, by algorithm ID.
 SIZES: Final = (0, 32, 32, 64, 64, 64, 64)
-# The stronger one first: a client answers the topmost that it knows (RFC 8760 §2.4).
+# Strongest first, because a client uses the topmost challenge it supports (RFC 8760 §2.4).
 STRENGTH: Final = (SHA_512_256, SHA_512_256_SESS, SHA_256, SHA_256_SESS, MD5, MD5_SESS)
 
-# The hash below an algorithm, which is also the column of `subscriber` that holds its HA1.
+# The underlying hash functions. Each also identifies the `subscriber` column with its HA1.
 HASHES: Final = ("md5", "sha256", "sha512_256")
 HASH_OF: Final = (0, 0, 0, 1, 1, 2, 2)

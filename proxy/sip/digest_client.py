@@ -1,4 +1,4 @@
-"""Answers to a server's digest challenges (RFC 7616 §3.4, RFC 8760)."""
+"""Client-side digest authentication: responses to challenges (RFC 7616 §3.4, RFC 8760)."""
 
 from __future__ import annotations
 
@@ -21,41 +21,47 @@ from proxy.sip.digest_algorithms import (
 from proxy.sip.headers import quoted
 from proxy.sip.message import Message
 
-CHALLENGED: Final = {  # the header that answers, and the one that asks
+CHALLENGED: Final = {  # status: (credentials header, challenge header)
     401: (b"Authorization", b"WWW-Authenticate"),
     407: (b"Proxy-Authorization", b"Proxy-Authenticate"),
 }
-MOST_ANSWERS: Final = 4  # that one request gives: to two realms, each with a nonce that was stale
+MOST_ANSWERS: Final = 4  # per request: two realms, each with one stale nonce
 _PARAM = re.compile(rb'(?<![\w*-])([\w*-]+)\s*=\s*(?:"((?:[^"\\]|\\.)*)"|([^\s,"]+))\s*(?:,|$)')
 _ESCAPED = re.compile(rb"\\(.)")
-_HA1 = re.compile(rb"0x([0-9a-fA-F]{32}|[0-9a-fA-F]{64})")  # as OpenSIPS has it for a password
+# OpenSIPS' notation for an HA1 given as a password
+_HA1 = re.compile(rb"0x([0-9a-fA-F]{32}|[0-9a-fA-F]{64})")
 _SESSION = frozenset({MD5_SESS, SHA_256_SESS, SHA_512_256_SESS})
 _NUMBERS = {name.lower(): number for number, name in NAMES.items()}
 
 
 class Challenge(NamedTuple):
-    """What a server wants, in the form that we answer."""
+    """A parsed digest challenge, with the algorithm and qop chosen for the response."""
 
     algorithm: int
-    qop: bytes  # auth, auth-int, or nothing where none is wanted (RFC 2069)
+    qop: bytes  # auth, auth-int, or empty (RFC 2069)
     params: dict[bytes, bytes]
 
 
 class Login:
-    """What one client says to the challenges that its request meets on its way (RFC 3261 §22).
+    """The client's digest state for one request, across all its challenges (RFC 3261 §22).
 
-    A password may be an HA1: 0x and its hexadecimal digits.
+    The password may be an HA1, written as 0x followed by hex digits.
     """
 
     def __init__(self, username: bytes, password: bytes) -> None:
         self.username = username
         self.password = password
         self.answers = 0
-        self._challenges: dict[tuple[bytes, bytes], Challenge] = {}  # by our header and the realm
-        self._uses: dict[bytes, int] = {}  # of each nonce
+        # by credentials header and realm
+        self._challenges: dict[tuple[bytes, bytes], Challenge] = {}
+        self._uses: dict[bytes, int] = {}  # nonce count per nonce
 
     def learn(self, response: Message) -> bool:
-        """Take up what a 401 or 407 asks for; False: we cannot, or what we have said is wrong."""
+        """Store the challenge of a 401 or 407; return True if the request should be retried.
+
+        Return False if the challenge is unsupported, the credentials were rejected, or there were
+        too many challenges.
+        """
         header, asked = CHALLENGED[response.status]
         challenge = self._strongest(response.named(asked))
         if challenge is None or self.answers >= MOST_ANSWERS:
@@ -69,7 +75,7 @@ class Login:
         return True
 
     def lines(self, method: bytes, uri: bytes, cnonce: bytes, body: bytes = b"") -> bytes:
-        """The header lines of a request."""
+        """Build the Authorization and Proxy-Authorization lines for all stored challenges."""
         return b"".join(
             header + b": " + self._answer(challenge, method, uri, cnonce, body) + b"\r\n"
             for (header, _), challenge in self._challenges.items()
@@ -126,7 +132,7 @@ class Login:
 
 
 def parse(value: bytes) -> dict[bytes, bytes]:
-    """The parameters of a Digest challenge; none for another scheme."""
+    """Parse the parameters of a Digest challenge; return {} for another scheme."""
     if value[:7].lower() not in (b"digest ", b"digest\t"):
         return {}
     return {
@@ -136,7 +142,7 @@ def parse(value: bytes) -> dict[bytes, bytes]:
 
 
 def _qop(params: dict[bytes, bytes]) -> bytes | None:
-    """The one that we take of those offered; None: only what we do not know."""
+    """Choose a qop from the challenge: b"" if none is offered, None if none is supported."""
     if b"qop" not in params:
         return b""
     offered = [each.strip().lower() for each in params[b"qop"].split(b",")]
@@ -144,5 +150,5 @@ def _qop(params: dict[bytes, bytes]) -> bytes | None:
 
 
 def digest(kind: int, text: bytes) -> bytes:
-    """The hexadecimal digest of a text, by the number of a hash in HASHES."""
+    """Return the hex digest of `text` with the hash function at index `kind` in `HASHES`."""
     return hashlib.new(HASHES[kind], text, usedforsecurity=False).hexdigest().encode()

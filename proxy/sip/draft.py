@@ -1,6 +1,7 @@
-"""Text put together in one buffer: each piece is copied once, and becomes no object of its own.
+"""A reusable buffer for building messages, which copies each piece once.
 
-Who writes one begins it, adds to it, and takes it; a module keeps a draft and uses it again.
+Call `Draft.begin`, add the pieces, and get the result with `Draft.take`. No intermediate objects
+are created. A module keeps one buffer and reuses it.
 """
 
 from __future__ import annotations
@@ -14,25 +15,25 @@ if not cython.compiled:
         room[at : at + size] = p[start : start + size]
 
 
-_ROOM = 4096  # what nearly every message fits into
+_ROOM = 4096  # large enough for almost every message
 
 
 class Draft:
-    """A text that grows at its end."""
+    """A reusable, append-only buffer for building a byte string."""
 
     def __init__(self) -> None:
         self.store = bytearray(_ROOM)
-        self.room = self.store  # compiled, a pointer to its first byte
+        self.room = self.store  # a C pointer to the buffer when compiled
         self.size = _ROOM
         self.used = 0
 
     def begin(self) -> int:
-        """Forget what was written before."""
+        """Discard the buffer's contents."""
         self.used = 0
         return 0
 
     def add(self, text: bytes) -> int:
-        """Write a piece."""
+        """Append bytes to the buffer."""
         p = text
         length = len(text)
         if length > self.size - self.used:
@@ -42,7 +43,7 @@ class Draft:
         return 0
 
     def add_part(self, data: bytes, start: int, end: int) -> int:
-        """Write data[start:end]; nothing when it ends before it starts."""
+        """Append `data[start:end]`; do nothing if the range is empty or reversed."""
         length = end - start
         if length > 0:
             p = data
@@ -53,7 +54,7 @@ class Draft:
         return 0
 
     def add_number(self, number: int) -> int:
-        """Write a number that is not negative, in decimal digits."""
+        """Append a non-negative integer in decimal."""
         if self.size - self.used < 20:
             self.grow(20)
         at = self.used
@@ -71,14 +72,14 @@ class Draft:
         return 0
 
     def grow(self, length: int) -> int:
-        """Make room for `length` bytes more."""
+        """Enlarge the buffer so that `length` more bytes fit."""
         self.store.extend(bytes(self.size + length))
         self.room = self.store
         self.size = len(self.store)
         return 0
 
     def take(self) -> bytes:
-        """What has been written."""
+        """Return a copy of the bytes written so far."""
         room = self.room
         text = room[: self.used]
         return text if cython.compiled else bytes(text)  # type: ignore[return-value]

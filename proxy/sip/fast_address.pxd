@@ -1,4 +1,4 @@
-"""How phones write their own address: many add the way to the server, which names nobody else."""
+"""Fast-path check for the port and transport that many phones append to their AoR."""
 
 from libc.string cimport memcmp
 
@@ -6,7 +6,7 @@ from proxy.sip.grammar cimport Bytes
 
 
 cdef inline bint is_way(Bytes p, int at, int end) noexcept:
-    """Whether behind a host there is nothing but the usual port and a transport, or neither."""
+    """Return True if only an optional ":5060" and an optional ";transport=" follow the host."""
     if end - at >= 5 and memcmp(p + at, b":5060", 5) == 0:
         at += 5
     if end - at > 11 and memcmp(p + at, b";transport=", 11) == 0:

@@ -1,4 +1,4 @@
-"""Types of the short way of requests that go on."""
+"""Cython declarations for the request forwarding fast path."""
 
 from proxy.sip.message cimport Message
 

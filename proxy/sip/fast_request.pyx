@@ -1,8 +1,8 @@
-"""An ordinary request as it goes on, written in one step.
+"""Fast path that builds a typical forwarded request in a single pass.
 
-Nearly always three things change in what came: the topmost Via, Max-Forwards, and the one Route,
-which is ours and goes. `sent_on` measures the result and copies each piece straight to its place.
-Where anything else is to be changed it gives None, and forwarded_request() in patching.py does it.
+Usually only three things change: the topmost Via, Max-Forwards, and the single Route, which is ours
+and is removed. `sent_on` computes the size of the result and copies each piece directly into it.
+For any other change it returns None, and the caller uses `forwarded_request`.
 """
 
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize, PyBytes_GET_SIZE
@@ -25,7 +25,7 @@ cdef struct Change:
 
 cdef inline void change(Change *all, int *count, int start, int end, const char *text,
                         Py_ssize_t size) noexcept:
-    """One more, in the order in which they stand in the message."""
+    """Insert an edit into the array, keeping it sorted by offset."""
     cdef int at = count[0]
     while at > 0 and all[at - 1].start > start:
         all[at] = all[at - 1]
@@ -38,7 +38,7 @@ cdef inline void change(Change *all, int *count, int start, int end, const char 
 
 
 cdef inline char *put(char *room, const char *text, Py_ssize_t size) noexcept:
-    """Copy a piece; where the next one goes."""
+    """Copy `size` bytes to `room` and return the position after them."""
     memcpy(room, text, size)
     return room + size
 
@@ -47,7 +47,7 @@ cdef bytes sent_on(
     Message request, bytes request_uri, bytes via, bytes top_via, int max_forwards,
     int drop_routes, bytes insert, bytes branch
 ):
-    """What forwarded_request() gives for the same; None where that has to do it."""
+    """Build the same request as `forwarded_request`, or return None if that must be used."""
     cdef const char *p = PyBytes_AS_STRING(request.data)
     cdef Change changes[3]
     cdef char digits[3]

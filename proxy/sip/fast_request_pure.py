@@ -1,8 +1,8 @@
-"""In the place of usual_request.pyx where nothing is compiled."""
+"""Pure Python stub for the compiled request forwarding fast path."""
 
 from __future__ import annotations
 
 
 def sent_on(*request: object) -> bytes | None:
-    """None: forwarded_request() in patching.py writes it all."""
+    """Return None, so that the caller always falls back to `forwarded_request`."""
     return None

@@ -1,4 +1,4 @@
-"""Types of the grammar's scanners."""
+"""Cython declarations and inline helpers for the SIP grammar scanners."""
 
 cimport cython
 from libc.string cimport memchr, memcmp, memcpy
@@ -51,20 +51,20 @@ cdef extern from "proxy/sip/spans.h":
     ) noexcept
 
 cdef inline int find_byte(Bytes p, int start, int end, int byte) noexcept:
-    """The index of a byte in p[start:end], or -1."""
+    """Return the index of a byte in p[start:end], or -1."""
     cdef Bytes found = <Bytes>memchr(p + start, byte, end - start)
     return -1 if found == NULL else <int>(found - p)
 
 cdef inline bint same_text(Bytes p, Py_ssize_t start, Py_ssize_t end, bytes text) noexcept:
-    """Whether p[start:end] is `text`."""
+    """Return True if p[start:end] equals `text`."""
     return end - start == len(text) and memcmp(p + start, <Bytes>text, end - start) == 0
 
 cdef inline bint same_bytes(Bytes p, int i, Bytes other, int at, int length) noexcept:
-    """Whether p[i:i + length] is other[at:at + length]."""
+    """Return True if p[i:i + length] equals other[at:at + length]."""
     return memcmp(p + i, other + at, length) == 0
 
 cdef inline int find_text(bytes text, bytes part) noexcept:
-    """Where `part`, which is not empty, occurs first in `text`, or -1."""
+    """Return the index of the first occurrence of the non-empty `part` in `text`, or -1."""
     cdef Bytes p = text
     cdef Bytes q = part
     cdef int size = <int>len(part)
@@ -78,17 +78,17 @@ cdef inline int find_text(bytes text, bytes part) noexcept:
     return -1
 
 cdef inline bint holds(bytes text, bytes part) noexcept:
-    """Whether `part`, which is not empty, occurs in `text`."""
+    """Return True if the non-empty `part` occurs in `text`."""
     return find_text(text, part) >= 0
 
 cdef inline unsigned long long word_at(const unsigned char *p, Py_ssize_t i) noexcept:
-    """The eight bytes from i on as a number, the lowest first."""
+    """Return the eight bytes at index `i` as a little-endian integer."""
     cdef unsigned long long word
     memcpy(&word, p + i, sizeof(word))
     return word
 
 cdef inline unsigned long long name_at(Bytes p, int start, int end, int limit) noexcept:
-    """A name of at most eight token characters as a number, in lower case; 0 for a longer one."""
+    """Pack a token of up to eight characters, lower-cased, into an integer; 0 if longer."""
     cdef unsigned long long name = 0
     cdef int at = end
     cdef int other = 64 - 8 * (end - start)
@@ -102,7 +102,7 @@ cdef inline unsigned long long name_at(Bytes p, int start, int end, int limit) n
     return name
 
 cdef inline int header_id_at(Bytes p, int start, int end, int limit) noexcept:
-    """The number of the header name p[start:end], or 0; `limit` is where the message ends."""
+    """Return the ID of the header name p[start:end], or 0; `limit` is the end of the message."""
     cdef int length = end - start
     cdef int number
     if length == 1:
@@ -115,7 +115,7 @@ cdef inline int header_id_at(Bytes p, int start, int end, int limit) noexcept:
     return 0
 
 cdef inline int skip_lws(Bytes p, int i, int end) noexcept:
-    """The first index from i that is not linear white space."""
+    """Return the first index from `i` that is not linear white space."""
     while i < end and p[i] <= 32 and LWS[p[i]]:
         i += 1
     return i

@@ -1,9 +1,9 @@
-"""RFC 3261 §25.1 as scanners over bytes: they find where the parts of a value lie, copy nothing.
+"""Scanners for the RFC 3261 §25.1 grammar that locate the parts of a value without copying.
 
-Every scanner takes the bytes, a start and an end inside a header value or URI. The caller has
-checked that CR and LF occur in it only as folds, so both count as white space here. Compiled,
-`p` is a bare pointer: each read is guarded by `end`, or by the NUL that ends every bytes object
-(the Python run appends one, and would raise IndexError where C would over-read).
+Every scanner takes the bytes and a start and end index within a header value or URI. The caller has
+checked that CR and LF occur only in line folds, so both count as white space. When compiled, `p` is
+a raw pointer, and each read is guarded by `end` or by the NUL that terminates every bytes object.
+In pure Python the caller appends a NUL, and an over-read raises IndexError.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ _PRINTABLE = bytes(range(0x21, 0x7F))
 
 
 def _table(members: bytes) -> bytes:
-    """256 flags, one per byte value."""
+    """Build a 256-byte lookup table with 1 for each byte in `members`."""
     return bytes(1 if value in members else 0 for value in range(256))
 
 
@@ -30,16 +30,16 @@ _TOKEN_TABLE = _table(_ALNUM + b"-.!%*_+`'~")
 _LWS_TABLE = _table(b" \t\r\n")
 _DIGIT_TABLE = _table(b"0123456789")
 _HEX_TABLE = _table(b"0123456789abcdefABCDEF")
-# hostname = alphanum - . ; the underscore is in too many live networks to refuse.
+# A hostname has alphanumerics, "-" and ".". Underscores are too common in real networks to reject.
 _HOST_TABLE = _table(_ALNUM + b"-._")
-# What generic-param leaves bare: token / host. Wider here (base64, URIs), never a separator.
+# An unquoted generic-param is a token or host. We also allow base64 and URIs, but no separators.
 _PARAM_TABLE = _table(_without(_PRINTABLE, b'",;<>\\'))
-# word of RFC 3261 §25.1 and what phones put there besides; comma and semicolon would be ambiguous.
+# "word" of RFC 3261 §25.1, plus characters that phones use. "," and ";" would be ambiguous.
 _CALL_ID_TABLE = _table(_without(_PRINTABLE, b",;"))
-# Any URI between < and >, and a Request-URI. No quote, no angle bracket, no space, no 8-bit byte.
+# Characters of a Request-URI or a URI in <>: no quotes, angle brackets, spaces or 8-bit bytes.
 _URI_TABLE = _table(_without(_PRINTABLE, b'<>"'))
-# An unquoted display name is *(token LWS); 8-bit text and marks seen in the field as well. A comma
-# or semicolon could end a URI that is not in <>.
+# An unquoted display name is *(token LWS); we also allow 8-bit text and punctuation seen in the
+# field. "," and ";" are excluded because they could end a URI that is not in <>.
 _DISPLAY_TABLE = _table(_ALNUM + b"-.!%*_+`'~ \t\r\n@()/&#$=:[]{}|^?" + bytes(range(0x80, 0x100)))
 _PRINTABLE_TABLE = _table(b" " + _PRINTABLE)
 _LOWER_TABLE = bytes(value + 32 if 65 <= value <= 90 else value for value in range(256))
@@ -56,10 +56,10 @@ DISPLAY = _DISPLAY_TABLE
 PRINTABLE = _PRINTABLE_TABLE
 LOWER = _LOWER_TABLE
 
-# Compiled, a literal of more than 31 bits would be a Python number.
+# Cython would compile a literal over 31 bits to a Python int.
 _BLANKS = 0x2020202020202020
 _SIP = int.from_bytes(b"sip:", "little")
-_SIP_CASES = 0x202020  # the letters of it
+_SIP_CASES = 0x202020  # case bits of the letters in "sip:"
 _SIP_BYTES = 0xFFFFFFFF
 
 # Header names: a perfect hash over length, first and last letter (a test proves it perfect).
@@ -92,64 +92,64 @@ NAME_COMPACT = _COMPACT_TABLE
 if not cython.compiled:
 
     def find_byte(p: bytes, start: int, end: int, byte: int) -> int:
-        """The index of a byte in p[start:end], or -1."""
+        """Return the index of a byte in p[start:end], or -1."""
         return p.find(byte, start, end)
 
     def same_text(p: bytes, start: int, end: int, text: bytes) -> bool:
-        """Whether p[start:end] is `text`."""
+        """Return True if p[start:end] equals `text`."""
         return p[start:end] == text
 
     def same_bytes(p: bytes, i: int, other: bytes, at: int, length: int) -> bool:
-        """Whether p[i:i + length] is other[at:at + length]."""
+        """Return True if p[i:i + length] equals other[at:at + length]."""
         return p[i : i + length] == other[at : at + length]
 
     def find_text(text: bytes, part: bytes) -> int:
-        """Where `part`, which is not empty, occurs first in `text`, or -1."""
+        """Return the index of the first occurrence of the non-empty `part` in `text`, or -1."""
         return text.find(part)
 
     def holds(text: bytes, part: bytes) -> bool:
-        """Whether `part`, which is not empty, occurs in `text`."""
+        """Return True if the non-empty `part` occurs in `text`."""
         return part in text
 
     def word_at(p: bytes, i: int) -> int:
-        """The eight bytes from i on as a number, the lowest first."""
+        """Return the eight bytes at index `i` as a little-endian integer."""
         return int.from_bytes(p[i : i + 8], "little")
 
     def name_at(p: bytes, start: int, end: int, limit: int) -> int:
-        """A name of at most eight token characters as a number, in lower case; 0 for a longer."""
+        """Pack a token of up to eight characters, lower-cased, into an integer; 0 if longer."""
         return 0 if end - start > 8 else int.from_bytes(p[start:end].lower(), "little")
 
     def name_length(p: bytes, i: int, end: int) -> int:
-        """How long the name at p[i] is, if a colon ends it within sixteen bytes; else 0."""
+        """Return the length of the header name at p[i] if a colon follows in 16 bytes, else 0."""
         return max(p.find(b":", i, min(i + 16, end)) - i, 0)
 
     def span(p: bytes, i: int, end: int, members: bytes) -> int:
-        """The first index from i, `end` at most, that holds no member."""
+        """Return the first index from `i`, at most `end`, whose byte is not in `members`."""
         while i < end and members[p[i]]:
             i += 1
         return i
 
     def header_id_at(p: bytes, start: int, end: int, limit: int) -> int:
-        """The number of the header name p[start:end], or 0; `limit` is where the message ends."""
+        """Return the ID of the header name p[start:end], or 0; `limit` is the message end."""
         return header_id(p[start:end])
 
     span_printable = span_uri = span_call_id = span_param = span_host = span
 
     def skip_lws(p: bytes, i: int, end: int) -> int:
-        """The first index from i that is not linear white space."""
+        """Return the first index from `i` that is not linear white space."""
         while i < end and LWS[p[i]]:
             i += 1
         return i
 
 
 def cut(data: bytes, start: int, end: int) -> bytes:
-    """data[start:end]: compiled, a slice of a pointer, which needs no slice object."""
+    """Return data[start:end]. When compiled, this avoids creating a slice object."""
     p = data
     return p[start:end] if start < end else b""
 
 
 def scan_number(p: bytes, start: int, end: int, limit: int) -> int:
-    """The decimal number that is exactly p[start:end], or -1: no sign, 1-10 digits, <= limit."""
+    """Parse p[start:end] as 1 to 10 decimal digits; return -1 if invalid or above `limit`."""
     if start == end or end - start > 10:
         return -1
     value = 0
@@ -162,9 +162,9 @@ def scan_number(p: bytes, start: int, end: int, limit: int) -> int:
 
 
 def skip_quoted(p: bytes, i: int, end: int) -> int:
-    """The index after the quoted string that opens at i (RFC 3261 §25.1 quoted-string)."""
+    """Return the index after the quoted-string that starts at `i` (RFC 3261 §25.1)."""
     i += 1
-    if find_byte(p, i, end, ord("\\")) < 0:  # nothing is escaped, here or behind it
+    if find_byte(p, i, end, ord("\\")) < 0:  # fast path: no escapes up to `end`
         i = find_byte(p, i, end, ord('"'))
         if i >= 0:
             return i + 1
@@ -177,13 +177,13 @@ def skip_quoted(p: bytes, i: int, end: int) -> int:
 
 
 def scan_param(p: bytes, i: int, end: int, out: list[int]) -> int:
-    """One parameter after its ';': out[20:24] = name start, end, value start (-1 none), end.
+    """Scan the parameter after a ';' and return the index after it and any white space.
 
-    Returns the index of what follows it and its white space. The name is empty where nothing comes
-    behind the ';': some devices write one too many.
+    Sets out[20:24] to name start, name end, value start (-1 if none) and value end. The name is
+    empty if nothing follows the ';', because some devices send an extra one.
     """
     start = i = skip_lws(p, i, end)
-    while TOKEN[p[i]]:  # ends at the NUL behind the bytes, at the latest
+    while TOKEN[p[i]]:  # stops at the terminating NUL at the latest
         i += 1
     i = min(i, end)
     if i == start and i < end and p[i] != ord(";") and p[i] != ord(","):
@@ -203,7 +203,7 @@ def scan_param(p: bytes, i: int, end: int, out: list[int]) -> int:
 
 
 def same_name(p: bytes, start: int, end: int, name: bytes) -> bool:
-    """Whether p[start:end] is `name` (given in lower case) in any case."""
+    """Return True if p[start:end] equals the lower-case `name`, ignoring case."""
     if end - start != len(name):
         return False
     other = name
@@ -214,7 +214,10 @@ def same_name(p: bytes, start: int, end: int, name: bytes) -> bool:
 
 
 def valid_ipv4(p: bytes, start: int, end: int) -> bool:
-    """Dotted decimal without leading zeros: 010 is eight to some parsers and ten to others."""
+    """Return True if p[start:end] is a dotted-decimal IPv4 address without leading zeros.
+
+    Leading zeros are rejected because some parsers read 010 as eight and others as ten.
+    """
     i = start
     for octet in range(4):
         if octet:
@@ -232,9 +235,10 @@ def valid_ipv4(p: bytes, start: int, end: int) -> bool:
 
 
 def valid_ipv6(p: bytes, start: int, end: int) -> bool:
-    """RFC 4291 §2.2 text, brackets off. No zone: it means nothing on another host.
+    """Return True if p[start:end] is an IPv6 address without brackets (RFC 4291 §2.2).
 
-    RFC 5118 §4.10 asks to bear with a third colon before an embedded IPv4 address.
+    A zone ID is rejected because it is meaningless on another host. A third colon before an
+    embedded IPv4 address is tolerated (RFC 5118 §4.10).
     """
     groups = 0
     compressed = False
@@ -267,7 +271,7 @@ def valid_ipv6(p: bytes, start: int, end: int) -> bool:
 
 
 def scan_host(p: bytes, i: int, end: int) -> int:
-    """The index after a host: name, IPv4 address or [IPv6 address] (RFC 3261 §25.1)."""
+    """Return the index after a host name, IPv4 address or [IPv6 address] (RFC 3261 §25.1)."""
     first = i
     if i < end and p[i] == ord("["):
         while i < end and p[i] != ord("]"):
@@ -282,14 +286,14 @@ def scan_host(p: bytes, i: int, end: int) -> int:
 
 
 def skip_digits(p: bytes, i: int, end: int) -> int:
-    """The first index from i that is not a digit."""
+    """Return the first index from `i` that is not a digit."""
     while i < end and DIGIT[p[i]]:
         i += 1
     return i
 
 
 def port_number(p: bytes, start: int, end: int) -> int:
-    """The port p[start:end]; 0, as nothing behind the colon, names none."""
+    """Parse the port in p[start:end]; return 0 if it is empty, or raise BadMessage."""
     port = 0 if start == end else scan_number(p, start, end, 65535)
     if port < 0:
         raise BadMessage("A bad port")
@@ -297,7 +301,7 @@ def port_number(p: bytes, start: int, end: int) -> int:
 
 
 def check_scheme(p: bytes, start: int, end: int) -> int:
-    """The index after `scheme:`; a URI without one is an error."""
+    """Return the index after a URI's `scheme:`; raise BadUri if there is no scheme."""
     i = start
     if start + 8 <= end and (word_at(p, start) | _SIP_CASES) & _SIP_BYTES == _SIP:
         return start + 4
@@ -309,10 +313,10 @@ def check_scheme(p: bytes, start: int, end: int) -> int:
 
 
 def as_bytes(text: str | bytes) -> bytes:
-    """A name or value that a policy may write either way."""
+    """Encode a str as UTF-8 and leave bytes unchanged, because policies may pass either."""
     return text.encode("utf-8", "surrogateescape") if isinstance(text, str) else text
 
 
 def as_text(text: str | bytes) -> str:
-    """The same as text; bytes that are none come back by `as_bytes` as they were."""
+    """Decode bytes as UTF-8, so that `as_bytes` restores invalid bytes; leave a str unchanged."""
     return text.decode("utf-8", "surrogateescape") if isinstance(text, bytes) else text

@@ -1,4 +1,4 @@
-"""The header fields the core knows: small numbers, full names, compact forms (RFC 3261 §7.3.3)."""
+"""Numeric IDs, names and compact forms (RFC 3261 §7.3.3) of the known header fields."""
 
 from typing import Final
 
@@ -148,8 +148,8 @@ COMPACT: Final[dict[bytes, int]] = {
     b"d": REQUEST_DISPOSITION,
 }
 
-# Header fields that decide what becomes of a message, and have one value: two that differ would let
-# two parsers differ. Of others we do not ask how often they come (RFC 3261 §16.3-1).
+# Single-valued headers that affect routing. Two different values could be read differently by two
+# parsers. Repetition of other headers is not checked (RFC 3261 §16.3 step 1).
 SINGLETONS: Final = frozenset(
     {
         FROM,
@@ -166,7 +166,7 @@ SINGLETONS: Final = frozenset(
         REFER_TO,
     }
 )
-REQUIRED: Final = (VIA, FROM, TO, CALL_ID, CSEQ)  # RFC 3261 §8.1.1, Max-Forwards is filled in
+REQUIRED: Final = (VIA, FROM, TO, CALL_ID, CSEQ)  # RFC 3261 §8.1.1; a missing Max-Forwards is added
 SINGLETON_BITS: Final = sum(1 << number for number in SINGLETONS)
 REQUIRED_BITS: Final = sum(1 << number for number in REQUIRED)
 
@@ -174,5 +174,5 @@ _BY_NAME: Final = {name.lower(): number for number, name in NAMES.items()} | COM
 
 
 def header_id(name: bytes) -> int:
-    """The number of a header name, full or compact, in any case; UNKNOWN for the rest."""
+    """Return the ID of a full or compact header name, ignoring case; UNKNOWN if not listed."""
     return _BY_NAME.get(name.lower(), UNKNOWN)

@@ -1,4 +1,4 @@
-"""Types of header values."""
+"""Cython declarations for the header value parsers."""
 
 cimport cython
 

@@ -1,4 +1,4 @@
-"""Header values as objects: Via, name-addr, Contact, Route, CSeq (RFC 3261 §20)."""
+"""Parsers and classes for Via, name-addr, Contact and Route values (RFC 3261 §20)."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ MALFORMED_EXPIRES = 3600  # RFC 3261 §20.19, and §20.10 for the parameter
 
 
 def find_param(params: bytes, name: bytes) -> bytes | None:
-    """A parameter of a header value: None when absent, b"" when a flag; quotes taken off."""
+    """Return a header parameter's unquoted value; None if absent, b"" if it has no value."""
     p = params
     if not cython.compiled:
         p = params + b"\0"
@@ -43,7 +43,7 @@ def find_param(params: bytes, name: bytes) -> bytes | None:
 
 
 def unquote(text: bytes) -> bytes:
-    """A quoted string's meaning (§25.1 quoted-pair); anything else as it is."""
+    """Unquote and unescape a quoted-string (RFC 3261 §25.1); return other text unchanged."""
     if text[:1] != b'"':
         return text
     text = text[1:-1]
@@ -60,7 +60,7 @@ def unquote(text: bytes) -> bytes:
 
 
 def quoted(text: bytes) -> bytes:
-    """Text as a quoted string (§25.1)."""
+    """Return `text` as a quoted-string (RFC 3261 §25.1)."""
     return b'"' + text.replace(b"\\", b"\\\\").replace(b'"', b'\\"') + b'"'
 
 
@@ -68,7 +68,7 @@ def quoted(text: bytes) -> bytes:
 @cython.freelist(64)
 @cython.cclass
 class Via:
-    """One Via value (§20.42, RFC 3581)."""
+    """A parsed Via header value (RFC 3261 §20.42, RFC 3581)."""
 
     __slots__ = (
         "branch",
@@ -99,12 +99,12 @@ class Via:
     params: bytes
 
     def param(self, name: bytes) -> bytes | None:
-        """Any parameter's value: None when absent, b"" when it has none."""
+        """Return a Via parameter's value; None if absent, b"" if it has no value."""
         return find_param(self.params, name)
 
     @property
     def hostport(self) -> bytes:
-        """sent-by: the host, in brackets if IPv6, with the port if there is one."""
+        """The sent-by value: the host, in brackets if IPv6, with the port if there is one."""
         host = b"[" + self.host + b"]" if self.host_is_v6 else self.host
         return b"%b:%d" % (host, self.port) if self.port else host
 
@@ -113,7 +113,7 @@ class Via:
 
 
 def parse_via(value: bytes) -> Via:
-    """The parts of one Via value; BadMessage for none, more than one, or a malformed one."""
+    """Parse exactly one Via value; raise BadMessage if it is missing, repeated or malformed."""
     p = value
     if not cython.compiled:
         p = value + b"\0"
@@ -124,7 +124,7 @@ def parse_via(value: bytes) -> Via:
 
 
 def via_from(data: bytes, out: list[int]) -> Via:
-    """The object for what `scan_via` found in `data`."""
+    """Build a `Via` from the offsets that `scan_via` found in `data`."""
     made = Via.__new__(Via)
     made.raw = cut(data, out[14], out[13])
     made.protocol = b"SIP/2.0"
@@ -158,7 +158,7 @@ def _number_in(data: bytes, start: int, end: int, limit: int, complaint: str) ->
 
 
 def _address_text(text: bytes) -> bytes:
-    """RFC 5118 §4.5: an IPv6 address in `received` comes with and without brackets."""
+    """Normalise a `received` or `maddr` value, whose IPv6 brackets are optional (RFC 5118 §4.5)."""
     if text[:1] == b"[" and text[-1:] == b"]":
         text = text[1:-1]
     return text.lower().replace(b":::", b"::")
@@ -168,7 +168,7 @@ def _address_text(text: bytes) -> bytes:
 @cython.freelist(64)
 @cython.cclass
 class NameAddr:
-    """One From, To, Route ... value (§20.10): display name, URI as written, parameters."""
+    """A parsed From, To or Route value: display name, URI and parameters (RFC 3261 §20.10)."""
 
     __slots__ = (
         "_display_end",
@@ -185,7 +185,7 @@ class NameAddr:
 
     uri: bytes
     bracketed: bool
-    _text: bytes  # the header value that it stands in, and where its parts are there
+    _text: bytes  # the header value; the following fields are offsets into it
     _start: int
     _end: int
     _display_start: int
@@ -196,31 +196,31 @@ class NameAddr:
 
     @property
     def raw(self) -> bytes:
-        """All of it."""
+        """The complete value as received, including parameters."""
         return cut(self._text, self._start, self._end)
 
     @property
     def params(self) -> bytes:
-        """The text after the first ';' behind the URI."""
+        """The header parameters: the text after the first ';' that follows the URI."""
         return cut(self._text, self._params_start, self._end)
 
     @property
     def tag(self) -> bytes:
-        """The tag, b"" for none."""
+        """The tag parameter, or b"" if there is none."""
         return cut(self._text, self._tag_start, self._tag_end)
 
     @property
     def _display(self) -> bytes:
-        """The display name as it is written."""
+        """The display name as received, including any quotes."""
         return cut(self._text, self._display_start, self._display_end)
 
     @property
     def display(self) -> bytes:
-        """The display name's meaning; b"" for none."""
+        """The unquoted display name, or b"" if there is none."""
         return unquote(self._display.strip())
 
     def param(self, name: bytes) -> bytes | None:
-        """A header parameter's value: None when absent, b"" when it has none."""
+        """Return a header parameter's value; None if absent, b"" if it has no value."""
         return find_param(self.params, name)
 
     def __repr__(self) -> str:
@@ -228,7 +228,10 @@ class NameAddr:
 
 
 def renamed(addr: NameAddr, display: bytes | None, uri: bytes | None) -> bytes:
-    """The address with another display name (b"": none) or URI; its parameters stay."""
+    """Format a name-addr with a new display name or URI, keeping its parameters.
+
+    None keeps the existing part, and a `display` of b"" removes the display name.
+    """
     shown = addr._display.strip() if display is None else quoted(display) if display else b""
     value = shown + b" " if shown else b""
     value += b"<" + (addr.uri if uri is None else uri) + b">"
@@ -238,7 +241,7 @@ def renamed(addr: NameAddr, display: bytes | None, uri: bytes | None) -> bytes:
 @cython.no_gc
 @cython.cclass
 class ContactValue(NameAddr):
-    """One Contact value: `*`, or an address with what a registrar reads of it (§20.10)."""
+    """A parsed Contact value: `*`, or an address with its registrar parameters (§20.10)."""
 
     __slots__ = ("expires", "instance", "q", "reg_id", "star")
 
@@ -264,7 +267,7 @@ def _fill(made: NameAddr, data: bytes, out: list[int]) -> int:
 
 
 def parse_name_addr(value: bytes) -> NameAddr:
-    """One address; a comma after it is an error, as it is in From and To."""
+    """Parse a single name-addr, as in From or To; raise BadMessage if a second one follows."""
     p = value
     if not cython.compiled:
         p = value + b"\0"
@@ -276,7 +279,7 @@ def parse_name_addr(value: bytes) -> NameAddr:
 
 
 def parse_routes(values: list[bytes]) -> list[NameAddr]:
-    """Every Route, Record-Route or Path value of the lines, in order (§20.34)."""
+    """Parse all values of Route, Record-Route or Path lines, in order (RFC 3261 §20.34)."""
     found: list[NameAddr] = []
     for value in values:
         p = value
@@ -289,7 +292,7 @@ def parse_routes(values: list[bytes]) -> list[NameAddr]:
             i = scan_name_addr(p, i, end, out) + 1
             made = NameAddr.__new__(NameAddr)
             _fill(made, value, out)
-            # Outside <> nobody could say whether ;lr belongs to the URI or to the header.
+            # Without <>, it is ambiguous whether ;lr belongs to the URI or to the header.
             if not made.bracketed:
                 raise BadMessage("A route that is not in <>")
             if len(found) == _MAX_ROUTES:
@@ -299,7 +302,7 @@ def parse_routes(values: list[bytes]) -> list[NameAddr]:
 
 
 def parse_contacts(values: list[bytes]) -> list[ContactValue]:
-    """Every Contact value of the lines, in order; `*` must stand alone (§10.2.2)."""
+    """Parse all values of Contact lines, in order; `*` must be alone (RFC 3261 §10.2.2)."""
     found: list[ContactValue] = []
     star = False
     for value in values:
@@ -325,7 +328,7 @@ def parse_contacts(values: list[bytes]) -> list[ContactValue]:
 
 
 def contact_uri(value: bytes) -> bytes:
-    """The URI of the first Contact value of a line; nothing of one that is malformed or `*`."""
+    """Return the URI of the first value in a Contact line; b"" if it is malformed or `*`."""
     p = value
     if not cython.compiled:
         p = value + b"\0"
@@ -360,20 +363,20 @@ def _contact_from(data: bytes, p: bytes, out: list[int]) -> ContactValue:
         if made.expires < 0:
             made.expires = MALFORMED_EXPIRES
     made.instance = unquote(cut(data, out[14], out[15])) if out[14] >= 0 else b""
-    # RFC 5626 §9: 1 to 2^31-1; another one names no flow.
+    # RFC 5626 §9: 1 to 2^31-1; any other value does not identify a flow.
     made.reg_id = _bare_number(p, out[16], out[17], 2147483647) if out[16] >= 0 else -1
     return made
 
 
 def _bare_number(p: bytes, start: int, end: int, limit: int) -> int:
-    """The number of a parameter, -1 for none; some phones put it in quotes."""
+    """Parse a numeric parameter value, which some phones quote; return -1 if invalid."""
     if end - start > 2 and p[start] == ord('"'):
         return scan_number(p, start + 1, end - 1, limit)
     return scan_number(p, start, end, limit)
 
 
 def _q_value(text: bytes) -> int:
-    """A q in thousandths (§25.1 qvalue), also of `.5` and `"0.5"`; -1, as if unsaid, else."""
+    """Parse a qvalue (§25.1) into thousandths, tolerating `.5` and `"0.5"`; -1 if invalid."""
     whole, _, part = text.strip(b'"').partition(b".")
     if not (whole + part).isdigit() or len(text) > 16:
         return -1
@@ -382,21 +385,21 @@ def _q_value(text: bytes) -> int:
 
 
 def parse_expires(value: bytes) -> int:
-    """Seconds; a malformed value counts as 3600 (§20.19)."""
+    """Parse an Expires value in seconds; a malformed one counts as 3600 (RFC 3261 §20.19)."""
     p = value
     number = scan_number(p, 0, len(value), _MAX_EXPIRES)
     return MALFORMED_EXPIRES if number < 0 else number
 
 
 def split_commas(value: bytes) -> list[bytes]:
-    """The values of a comma-separated header line, quotes and <> respected, each trimmed."""
+    """Split a header line at commas outside quotes and <>, and strip each value."""
     p = value
     end = len(value)
     found: list[bytes] = []
     start = i = 0
     in_brackets = False
     if find_byte(p, 0, end, ord(",")) < 0 and find_byte(p, 0, end, ord('"')) < 0:
-        i = end  # the usual case: a single one
+        i = end  # fast path: a single value
     while i < end:
         if p[i] == ord('"') and not in_brackets:
             i = skip_quoted(p, i, end)

@@ -1,4 +1,4 @@
-"""Types of the first line's and header lines' scanners."""
+"""Cython declarations for the start line and header line scanners."""
 
 cimport cython
 

@@ -1,4 +1,4 @@
-"""The first line and the odd places of header lines (RFC 3261 §7), for the parser of messages."""
+"""Parser helpers for the start line and for unusual header lines (RFC 3261 §7)."""
 
 from __future__ import annotations
 
@@ -69,12 +69,12 @@ _BARE_LF = re.compile(rb"(?<!\r)\n")
 
 
 def respelled(data: bytes, start: int) -> bytes:
-    """The message as it ought to have been written, where there is one way to understand it.
+    """Rewrite an irregular but unambiguous message in canonical form.
 
-    White space before a colon goes (RFC 3261 §7.3.1 allows it, and not every parser knows it:
-    CVE-2020-28361), and so does a header that repeats what another line has said. A line that ends
-    in LF alone ends in CRLF. We go on with this copy, so that nobody behind us reads another
-    message than we do.
+    White space before a colon is removed (RFC 3261 §7.3.1 allows it, but not every parser does:
+    CVE-2020-28361). Identical duplicates of single-valued headers are dropped, and a bare LF
+    becomes CRLF. The copy is what gets processed and forwarded, so downstream parsers see the same
+    message as we do.
     """
     end = _HEAD_END.search(data, start)
     if end is None:
@@ -103,7 +103,7 @@ def respelled(data: bytes, start: int) -> bytes:
 
 
 def skip_version(p: bytes, i: int, end: int) -> int:
-    """The index after `SIP/2.0`; 505 for another version of SIP (§7.1, any case)."""
+    """Return the index after `SIP/2.0` in any case (§7.1); reject other versions with 505."""
     if i + 8 <= end and (word_at(p, i) == _VERSION or word_at(p, i) == _VERSION_LAST):
         return i + 7
     if same_name(p, i, min(i + 7, end), b"sip/2.0") and not DIGIT[p[i + 7]] and p[i + 7] != 46:
@@ -114,7 +114,7 @@ def skip_version(p: bytes, i: int, end: int) -> int:
 
 
 def skip_request_uri(p: bytes, start: int, end: int) -> int:
-    """The index of the space after the Request-URI and what may stand behind it."""
+    """Return the index of the space after the Request-URI, including any URI headers."""
     i = span_uri(p, start, end, URI)
     if i == start or p[i] != ord(" "):
         raise BadMessage("The Request-URI has a character that must be escaped")
@@ -124,7 +124,7 @@ def skip_request_uri(p: bytes, start: int, end: int) -> int:
 
 
 def request_uri_end(p: bytes, start: int, end: int) -> int:
-    """The end of a Request-URI without headers: RFC 3261 §19.1.1 has none there, we go by none."""
+    """Return the end of a Request-URI, excluding URI headers (forbidden by RFC 3261 §19.1.1)."""
     i = check_scheme(p, start, end)
     if p[start] | 32 != ord("s") or p[start + 1] | 32 != ord("i") or p[start + 2] | 32 != ord("p"):
         return end
@@ -133,14 +133,14 @@ def request_uri_end(p: bytes, start: int, end: int) -> int:
         after = find_byte(p, at, end, ord("@"))
         if after < 0:
             return at
-        at = find_byte(p, after, end, ord("?"))  # that one belonged to the user part
+        at = find_byte(p, after, end, ord("?"))  # the previous "?" was in the user part
     return end
 
 
 def skip_status_line(p: bytes, start: int, end: int) -> int:
-    """SIP-Version SP 3DIGIT SP Reason-Phrase CRLF (§7.2); the second space may be missing.
+    """Validate a status line (§7.2) and return the index after it; -1 if it ends in a bare LF.
 
-    -1 for a line that ends in LF alone.
+    The space after the status code may be missing.
     """
     i = skip_version(p, start, end)
     if p[i] != ord(" "):
@@ -161,7 +161,7 @@ def skip_status_line(p: bytes, start: int, end: int) -> int:
 
 
 def method_name(p: bytes, start: int, end: int, data: bytes) -> str:
-    """The method p[start:end]: one shared object for each that is known."""
+    """Return the method in p[start:end], as a shared string object if it is a known one."""
     length = end - start
     number = METHOD_SLOT[(length * 10 + p[start]) & 127]
     at = number * 16
@@ -176,7 +176,10 @@ def method_name(p: bytes, start: int, end: int, data: bytes) -> str:
 
 
 def skip_name(p: bytes, start: int, end: int) -> int:
-    """The colon after a header name that is unknown, long or no name; -1: see respelled()."""
+    """Return the index of the colon after an unknown or long header name.
+
+    Return -1 if the message must be normalised with `respelled`.
+    """
     i = start
     while TOKEN[p[i]]:
         i += 1
@@ -188,7 +191,7 @@ def skip_name(p: bytes, start: int, end: int) -> int:
 
 
 def _check_odd_name(p: bytes, start: int, i: int, end: int) -> int:
-    """-1 for white space before a colon, or a blank line of LF; the complaint for anything else."""
+    """Return -1 for white space before a colon or a bare-LF blank line; else raise BadMessage."""
     if i >= end:
         raise BadMessage("The header fields do not end in a blank line")
     at = i
@@ -200,7 +203,10 @@ def _check_odd_name(p: bytes, start: int, i: int, end: int) -> int:
 
 
 def skip_odd_byte(p: bytes, start: int, i: int, end: int) -> int:
-    """The index to go on at after a byte of a value that is not plain ASCII text; -1: a bare LF."""
+    """Check a non-printable or non-ASCII byte in a header value; return the next index.
+
+    Return -1 for a bare LF.
+    """
     byte = p[i]
     if byte == ord("\r"):
         return _skip_fold(p, i)
@@ -209,7 +215,7 @@ def skip_odd_byte(p: bytes, start: int, i: int, end: int) -> int:
     if byte == ord("\n"):
         return -1
     if byte >= 0x80:
-        # Overlong UTF-8 hides ASCII characters from those who compare bytes (RFC 3629 §10).
+        # Overlong UTF-8 can hide ASCII characters from byte comparisons (RFC 3629 §10).
         after = p[i + 1]
         if 0x80 <= after < 0xC0 and (
             byte == 0xC0
@@ -224,20 +230,23 @@ def skip_odd_byte(p: bytes, start: int, i: int, end: int) -> int:
 
 
 def _skip_fold(p: bytes, i: int) -> int:
-    """The index of the text after a fold (§7.3.1)."""
+    """Return the index of the text after a line fold (RFC 3261 §7.3.1)."""
     if p[i + 1] != ord("\n"):
         raise BadMessage("A CR without LF")
     at = i + 2
     while p[at] == 32 or p[at] == 9:
         at += 1
-    # To some, a continuation of nothing but white space is the blank line.
+    # Some parsers treat a continuation line of only white space as the end of the headers.
     if p[at] == ord("\r") or p[at] == ord("\n"):
         raise BadMessage("A folded line without text")
     return at
 
 
 def _skip_quoted_pairs(p: bytes, start: int, end: int) -> int:
-    """The end of a line with control characters, or -1: in quoted pairs they may stand (§25.1)."""
+    """Return the end of a header line with control characters, or -1 for a bare LF.
+
+    Control characters are allowed only in quoted-pairs (RFC 3261 §25.1).
+    """
     quoted = False
     i = start
     while p[i] != ord("\r") or p[i + 1] != ord("\n") or p[i + 2] == 32 or p[i + 2] == 9:
@@ -259,7 +268,7 @@ def _skip_quoted_pairs(p: bytes, start: int, end: int) -> int:
 
 
 def check_call_id(p: bytes, start: int, end: int) -> int:
-    """A Call-ID is one word of bounded length (§25.1 callid, read leniently)."""
+    """Raise BadMessage unless the Call-ID is one word of valid length (§25.1, lenient)."""
     if start == end or end - start > _CALL_ID_BYTES:
         raise BadMessage("Call-ID: empty or too long")
     if span_call_id(p, start, end, CALL_ID_CHARS) < end:

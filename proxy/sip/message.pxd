@@ -1,4 +1,4 @@
-"""Types of Message and its parser."""
+"""Cython declarations for `Message` and its parser."""
 
 cimport cython
 
@@ -61,7 +61,7 @@ cdef class Message:
     cdef readonly unsigned int cseq
     cdef readonly str cseq_method
     cdef readonly bytes branch
-    cdef public bytes transaction_key  # b"" until the transaction layer has made it
+    cdef public bytes transaction_key  # b"" until the transaction layer computes it
     cdef readonly int max_forwards
     cdef readonly int content_length
     cdef readonly int start
@@ -74,7 +74,7 @@ cdef class Message:
     cdef Uri _uri
     cdef Via _via
     cdef unsigned long long _seen
-    # One row per header line; the chains of equal headers hold index + 1, 0 ends them.
+    # One entry per header line. Lines of the same header are chained by index + 1; 0 ends a chain.
     cdef unsigned char header_id[128]
     cdef unsigned short name_start[129]
     cdef unsigned short value_start[128]
@@ -82,7 +82,7 @@ cdef class Message:
     cdef unsigned char _next[128]
     cdef unsigned char _first[64]
     cdef unsigned char _last[64]
-    # What scan_via and scan_name_addr found; their docstrings number the slots.
+    # Offsets from `scan_via` and `scan_name_addr`, whose docstrings list the indexes.
     cdef int via_at[24]
     cdef int from_at[24]
     cdef int to_at[24]

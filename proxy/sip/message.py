@@ -1,4 +1,4 @@
-"""A message as offsets into its datagram (design R6): parsed once, nothing copied per header."""
+"""The SIP message parser, which stores offsets into the datagram instead of copies (R6)."""
 
 from __future__ import annotations
 
@@ -58,14 +58,14 @@ _MAX_FORWARDS = bounds.MAX_FORWARDS
 _VIA_HOPS = bounds.VIA_HOPS
 _METHOD_BYTES = 64
 _BRANCH_IS = int.from_bytes(b";branch=", "little")
-FOLDS = re.compile(rb"(?<![ \t])[ \t]*(?:\r\n[ \t]+)+")  # tried once for each run of white space
+FOLDS = re.compile(rb"(?<![ \t])[ \t]*(?:\r\n[ \t]+)+")  # matches once per run of white space
 
 
 @cython.no_gc
 @cython.freelist(64)
 @cython.cclass
 class Message:
-    """One request or response; every offset counts from the first byte of `data`."""
+    """A parsed SIP request or response. All offsets are relative to the start of `data`."""
 
     data: bytes
     is_request: bool
@@ -117,26 +117,26 @@ class Message:
         return 0
 
     def first_of(self, header_id: int) -> int:
-        """The index of the first line of a header, or -1."""
+        """Return the index of the first line with this header ID, or -1."""
         return self._first[header_id] - 1 if 0 <= header_id < 64 else -1
 
     def next_of(self, index: int) -> int:
-        """The index of the next line of the same header, or -1."""
+        """Return the index of the next line of the same header, or -1."""
         return self._next[index] - 1 if 0 <= index < self.header_count else -1
 
     def has(self, header_id: int) -> bool:
-        """Whether the message has such a header."""
+        """Return True if the message has a header with this ID."""
         return 0 <= header_id < 64 and self._first[header_id] != 0
 
     def value(self, index: int) -> bytes:
-        """The value of a header line: trimmed, folds made one space (RFC 3261 §7.3.1)."""
+        """Return the trimmed and unfolded value of header line `index` (RFC 3261 §7.3.1)."""
         if not 0 <= index < self.header_count:
             raise IndexError(index)
         text = cut(self.data, self.value_start[index], self.value_end[index])
         return FOLDS.sub(b" ", text) if holds(text, b"\r") else text
 
     def span(self, index: int) -> tuple[int, int, int, int, int]:
-        """A header line as (id, name start, value start, value end, line end)."""
+        """Return header line `index` as (ID, name start, value start, value end, line end)."""
         if not 0 <= index < self.header_count:
             raise IndexError(index)
         return (
@@ -148,12 +148,12 @@ class Message:
         )
 
     def header(self, header_id: int) -> bytes | None:
-        """The value of the first such header, None when there is none."""
+        """Return the value of the first header with this ID, or None if there is none."""
         index = self.first_of(header_id)
         return self.value(index) if index >= 0 else None
 
     def headers(self, header_id: int) -> list[bytes]:
-        """The value of each line of a header."""
+        """Return the value of each line with this header ID."""
         found = []
         index = self.first_of(header_id)
         while index >= 0:
@@ -162,20 +162,20 @@ class Message:
         return found
 
     def values(self, header_id: int) -> list[bytes]:
-        """The comma-separated values of all lines of a header."""
+        """Return the values of all lines with this header ID, split at commas."""
         return [value for line in self.headers(header_id) for value in split_commas(line)]
 
     def named(self, name: bytes) -> list[bytes]:
-        """The value of each line of any header, by its name in any case."""
+        """Return the value of each header line with this name, ignoring case."""
         return [self.value(index) for index in self.lines_named(name)]
 
     def lines_named(self, name: bytes) -> list[int]:
-        """The index of each line of any header, by its name in any case."""
+        """Return the index of each header line with this name, ignoring case."""
         wanted = header_id(name)
         found = []
         for index in range(self.header_count):
             matches = self.header_id[index] == wanted
-            if matches and not wanted:  # a name without a number: one of several
+            if matches and not wanted:  # unknown headers share ID 0, so compare the names
                 start, end = self.name_start[index], self.value_start[index]
                 own = cut(self.data, start, end).rstrip(b": \t\r\n")
                 matches = own.lower() == name.lower()
@@ -185,7 +185,7 @@ class Message:
 
     @property
     def body(self) -> bytes:
-        """Content-Length bytes after the headers; all of them when it is absent (§18.3)."""
+        """The message body: Content-Length bytes, or the rest of the datagram (RFC 3261 §18.3)."""
         return cut(self.data, self.body_start, self.body_end)
 
     @property
@@ -201,11 +201,11 @@ class Message:
         return self._via
 
     def sent_by(self) -> bytes:
-        """Host and port of the topmost Via as they stand there."""
+        """Return the sent-by (host and port) of the topmost Via as received."""
         return cut(self.data, self.via_at[2], self.via_at[12])
 
     def sent_by_and_branch(self) -> bytes:
-        """What tells this request from every other (RFC 3261 §17.2.3), as most Vias write it."""
+        """Return "sent-by;branch=..." of the topmost Via, for transaction matching (§17.2.3)."""
         at = self.via_at[5]
         sent_by_end = self.via_at[12]
         if at == sent_by_end + 8 and word_at(self.data, sent_by_end) == _BRANCH_IS:
@@ -213,16 +213,16 @@ class Message:
         return self.sent_by() + b";branch=" + self.branch
 
     def sent_by_port(self) -> int:
-        """The port of the topmost Via, 0 when it names none."""
+        """Return the port of the topmost Via, or 0 if it has none."""
         return self.via_at[4]
 
     def wants_rport(self) -> bool:
-        """Whether the sender asked for symmetric responses (RFC 3581 §3)."""
+        """Return True if the topmost Via has the rport parameter (RFC 3581 §3)."""
         return self.via_at[9] >= 0
 
     @property
     def via_span(self) -> tuple[int, int]:
-        """Where the topmost Via value lies in `data`."""
+        """The start and end offsets of the topmost Via value in `data`."""
         return self.via_at[14], self.via_at[13]
 
     @property
@@ -258,7 +258,7 @@ class Message:
 
 
 def parse(data: bytes) -> Message:
-    """The message in a datagram; BadMessage for one that RFC 3261 or a bound forbids."""
+    """Parse a SIP message; raise BadMessage if it violates RFC 3261 or a size limit."""
     made = Message.__new__(Message)
     made._begin(data)
     p = data
@@ -288,13 +288,14 @@ def parse(data: bytes) -> Message:
     _read_required(made, p)
     _read_numbers(made, p)
     if made.content_length < 0 and b"Content-Length:" in data:
-        # In the body, or in another name: on a stream it would pass for its own (with_length).
+        # "Content-Length:" occurs only in the body or in another header name. Add a real one, so
+        # that `with_length` is not misled on a stream.
         return parse(b"%bContent-Length: %d\r\n%b" % (data[:i], end - i - 2, data[i:]))
     return made
 
 
 def _read_request_line(made: Message, p: bytes, start: int, end: int) -> int:
-    """Method SP Request-URI SP SIP-Version CRLF, single spaces (§7.1); -1: see respelled()."""
+    """Parse the request line (§7.1); return the index after it, or -1 to request `respelled`."""
     i = start
     while TOKEN[p[i]]:
         i += 1
@@ -315,9 +316,9 @@ def _read_request_line(made: Message, p: bytes, start: int, end: int) -> int:
 
 
 def _read_headers(made: Message, p: bytes, i: int, end: int) -> int:
-    """Every header line; the offset of the blank line, or -1: see respelled()."""
+    """Index all header lines; return the blank line's offset, or -1 to request `respelled`."""
     count = seen = 0
-    one = 1  # of 64 bits
+    one = 1  # a 64-bit 1 when compiled
     while p[i] != ord("\r"):
         start = i
         length = name_length(p, i, end)
@@ -358,8 +359,8 @@ def _read_headers(made: Message, p: bytes, i: int, end: int) -> int:
         if number:
             if made._first[number]:
                 if (SINGLETON_BITS >> number) & 1:
-                    return -1  # if it says the same again, one line of the two is enough
-                made._next[made._last[number] - 1] = count  # the line before of its kind
+                    return -1  # normalisation drops identical duplicates
+                made._next[made._last[number] - 1] = count  # link from the header's previous line
             else:
                 made._first[number] = count
                 seen |= one << number
@@ -373,7 +374,7 @@ def _read_headers(made: Message, p: bytes, i: int, end: int) -> int:
 
 
 def _read_required(made: Message, p: bytes) -> int:
-    """The five headers of every message (§8.1.1): each there, each well-formed."""
+    """Validate and parse Via, From, To, Call-ID and CSeq (RFC 3261 §8.1.1)."""
     if made._seen & REQUIRED_BITS != REQUIRED_BITS:
         for number in REQUIRED:
             if made._first[number] == 0:
@@ -392,7 +393,7 @@ def _read_required(made: Message, p: bytes) -> int:
 
 
 def _read_vias(made: Message, p: bytes) -> int:
-    """The topmost Via to `via_at`; the others must be readable for those they were made by."""
+    """Scan the topmost Via into `via_at`, and validate and count the other Via values."""
     if not cython.compiled:
         out = [0] * 24
     index = made._first[VIA] - 1
@@ -410,7 +411,7 @@ def _read_vias(made: Message, p: bytes) -> int:
             break
         end = made.value_end[index]
         i = made.value_start[index] - 1
-    # More hops than Max-Forwards allows are a loop, or made to look like one.
+    # More hops than Max-Forwards allows indicate a loop, real or forged.
     made.via_count = count
     if count > _VIA_HOPS:
         raise BadMessage("Too many Via", 483)
@@ -443,7 +444,7 @@ def _read_numbers(made: Message, p: bytes) -> int:
     index = made._first[CONTENT_LENGTH] - 1
     if index >= 0:
         number = scan_number(p, made.value_start[index], made.value_end[index], _DATAGRAM_BYTES)
-        # §18.3: a request with less body than announced is refused, a response dropped.
+        # §18.3: if the body is shorter than declared, reject a request and drop a response.
         if number < 0 or number > made.body_end - made.body_start:
             raise BadMessage("Content-Length: not a number, or more than there is")
         made.content_length = number

@@ -1,4 +1,4 @@
-"""An answer to a request that parse() refused: best effort, and silence when in doubt."""
+"""Best-effort error responses to requests that fail to parse. If in doubt, none is sent."""
 
 from __future__ import annotations
 
@@ -19,11 +19,11 @@ _CONTROL = re.compile(rb"[\x00-\x08\x0a-\x1f\x7f]")
 _ECHOED = {FROM: b"From", TO: b"To", CALL_ID: b"Call-ID", CSEQ: b"CSeq"}
 _NAME_END = re.compile(rb"[ \t=]")
 _OURS = (b"received", b"rport")
-_LONGEST = 2048  # bytes of one header repeated to somebody who sent garbage
+_LONGEST = 2048  # maximum size of a header copied from a malformed request
 
 
 def _fields(data: bytes, start: int) -> tuple[list[bytes], dict[int, bytes]]:
-    """Every Via value, and the first of each other header that a response repeats."""
+    """Extract all Via values and the first From, To, Call-ID and CSeq from a bad request."""
     head = data[start:].partition(b"\r\n\r\n")[0]
     vias: list[bytes] = []
     others: dict[int, bytes] = {}
@@ -40,7 +40,10 @@ def _fields(data: bytes, start: int) -> tuple[list[bytes], dict[int, bytes]]:
 
 
 def _top_via(value: bytes, source: Address | None) -> bytes:
-    """The line as it goes back; one that is odd itself, if it names a hop, byte for byte."""
+    """Return the top Via line for the error response, with received and rport filled in.
+
+    A malformed Via is copied unchanged if it at least names a hop.
+    """
     first, *rest = split_commas(value)
     try:
         via = parse_via(first)
@@ -52,7 +55,7 @@ def _top_via(value: bytes, source: Address | None) -> bytes:
         parts = [part.strip() for part in via.params.split(b";") if part.strip()]
         kept = [part for part in parts if _NAME_END.split(part.lower())[0] not in _OURS]
         params = b"".join(b";" + part for part in kept)
-        symmetric = via.rport >= 0 or via.host != source.host  # as in top_via_fixed()
+        symmetric = via.rport >= 0 or via.host != source.host  # as in `top_via_fixed`
         rport = b";rport" + source.rport_received if symmetric else b""
         received = b"" if rport else b";received=" + source.host
         first = b"SIP/2.0/%b %b%b%b%b" % (via.transport, via.hostport, params, rport, received)
@@ -60,12 +63,13 @@ def _top_via(value: bytes, source: Address | None) -> bytes:
 
 
 def refusal(data: bytes, error: BadMessage, source: Address | None = None) -> bytes | None:
-    """The response for a refused request; None to drop it (a response, an ACK, no usable Via).
+    """Build the error response to a request that failed to parse.
 
-    It is no larger than what it answers by more than the reason phrase and `received`.
+    Return None if the message must be dropped: a response, an ACK, or no usable Via. The result
+    exceeds the request's size by at most the reason phrase and `received`.
     """
     matched = _REQUEST.match(data)
-    if matched is None or matched[1] == b"ACK":  # RFC 3261 §17.2.1: nobody answers an ACK
+    if matched is None or matched[1] == b"ACK":  # an ACK never gets a response (RFC 3261 §17.2.1)
         return None
     vias, others = _fields(data, matched.end())
     try:
@@ -81,14 +85,14 @@ def refusal(data: bytes, error: BadMessage, source: Address | None = None) -> by
 
 
 def refusal_address(answer: bytes, source: Address) -> Address:
-    """Where the refusal of a request from `source` goes: its topmost Via says it, if it can.
+    """Return the destination of a parse error response: its top Via, or else `source`.
 
-    Back by the connection if it came by one, whatever the Via says (RFC 3261 §18.2.2).
+    On a stream transport it is always the request's connection (RFC 3261 §18.2.2).
     """
     if source.transport != UDP:
         return source
     value = answer.partition(b"\r\nVia: ")[2].partition(b"\r\n")[0]
     try:
         return response_address(parse_via(split_commas(value)[0])) or source
-    except BadMessage:  # the Via goes back as odd as it came
+    except BadMessage:  # the malformed Via was copied unchanged
         return source

@@ -1,4 +1,4 @@
-"""Types of the message builders."""
+"""Cython declarations for the message builders."""
 
 cimport cython
 

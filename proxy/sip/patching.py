@@ -1,4 +1,4 @@
-"""Messages built as pieces of the one that came in (design R6): the rest stays byte for byte."""
+"""Builders for outgoing messages that copy unchanged parts of the received one (R6)."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ if not cython.compiled:
     from proxy.sip.values import scan_name_addr
 
 _NUMBERS = [b"%d" % number for number in range(256)]
-_CUTS = 160  # more than a message has header lines
+_CUTS = 160  # more than the maximum number of header lines
 _NO_BODY = b"Content-Length: 0\r\n\r\n"
 _draft = Draft()
 _ECHOED = 1 << VIA | 1 << FROM | 1 << TO | 1 << CALL_ID | 1 << CSEQ
@@ -47,10 +47,11 @@ def response(
     record_route: bool = False,
     source: Address | None = None,
 ) -> bytes:
-    """A response of ours (RFC 3261 §8.2.6.2).
+    """Build a response to a request (RFC 3261 §8.2.6.2).
 
-    Without `via_params`, made by top_via_fixed(), the top Via is filled in for `source`, if any.
-    `to_tag` goes in where the request's To has none. `headers` are complete lines.
+    `via_params` is a replacement top Via from `top_via_fixed`. If `source` is given, received and
+    rport are filled in for it instead. `to_tag` is added if the request's To has no tag. `headers`
+    are complete header lines.
     """
     data = request.data
     at = request.via_at
@@ -67,7 +68,7 @@ def response(
     # §12.1.1 for Record-Route, §8.2.6.1 for Timestamp.
     wanted = _ECHOED | (_RECORD_ROUTE_BIT if record_route else 0)
     wanted |= _TIMESTAMP_BIT if status == 100 else 0
-    start = -1  # of the run of bytes to copy
+    start = -1  # start of the pending range to copy
     first_via = True
     for index in range(request.header_count):
         number = request.header_id[index]
@@ -100,7 +101,7 @@ def response(
 
 @cython.cfunc  # type: ignore[untyped-decorator]
 def _ended(headers: bytes, body: bytes) -> bytes:
-    """The draft of a response with our own headers, and its body behind the length."""
+    """Append extra headers, Content-Length and the body to the response; return its bytes."""
     _draft.add(headers)
     if body:
         _draft.add(b"Content-Length: ")
@@ -113,10 +114,11 @@ def _ended(headers: bytes, body: bytes) -> bytes:
 
 
 def top_via_fixed(request: Message, source: Address) -> bytes:
-    """The top Via with received and rport filled in (RFC 3261 §18.2.1, RFC 3581 §4).
+    """Return the top Via with received and rport filled in (RFC 3261 §18.2.1, RFC 3581 §4).
 
-    What the sender put there itself is overwritten: responses go where it says. A sender that
-    names another host than its own is behind a NAT, and gets rport though it has not asked for it.
+    Values set by the sender are overwritten, because they decide where responses go. If sent-by
+    differs from the source address, the sender is behind NAT and gets rport even without asking for
+    it.
     """
     data = request.data
     at = request.via_at
@@ -136,7 +138,7 @@ def top_via_fixed(request: Message, source: Address) -> bytes:
 
 
 def is_sent_by(request: Message, source: Address) -> bool:
-    """Whether the topmost Via names the host that the request came from."""
+    """Return True if the host in the topmost Via is the request's source address."""
     return _is_sent_by(request.data, request.via_at, source)
 
 
@@ -149,7 +151,7 @@ def _is_sent_by(data: bytes, at: list[int], source: Address) -> bool:
 
 
 def _via_rewritten(data: bytes, at: list[int], source: Address) -> bytes:
-    """The slow way: every parameter but received and rport, then ours."""
+    """Rebuild the top Via without the sender's received and rport, then add ours (slow path)."""
     p = data
     if not cython.compiled:
         p = data + b"\0"
@@ -170,10 +172,10 @@ def _via_rewritten(data: bytes, at: list[int], source: Address) -> bytes:
 
 
 def response_address(via: Via) -> Address | None:
-    """Where a response to this top Via goes (§18.2.2, RFC 3581 §4).
+    """Return the destination of a response with this top Via (§18.2.2, RFC 3581 §4).
 
-    None for a host name, a broadcast or a multicast address (RFC 4475 §3.3.12). Never maddr: it
-    would send what we answer to whomever a stranger names.
+    Return None for a host name or a broadcast or multicast address (RFC 4475 §3.3.12). maddr is
+    ignored, because it would let any sender direct our responses at a third party.
     """
     port = via.rport if via.rport > 0 else via.port if via.port else 5060
     try:
@@ -184,14 +186,14 @@ def response_address(via: Via) -> Address | None:
 
 
 def new_way_back(response: bytes, gone: Address) -> Address | None:
-    """Where a response goes by a new connection, for that of its request is gone (§18.2.2).
+    """Return the address for sending a response after its connection has closed (§18.2.2).
 
-    To the port that its top Via names, at the host that the request came from. None for a browser,
-    which nobody can call.
+    This is the request's source host with the port from the top Via. Return None for UDP, and for
+    WebSocket clients, which accept no connections.
     """
     try:
         via = parse(response).via
-    except BadMessage:  # an answer to something odd
+    except BadMessage:  # a response to a malformed request
         return None
     way = WAYS[gone.transport]
     if gone.transport == UDP or way.is_web:
@@ -201,7 +203,7 @@ def new_way_back(response: bytes, gone: Address) -> Address | None:
 
 
 class Cuts:
-    """What is left out of a message, or replaced, in the order it stands there."""
+    """A list of byte ranges to delete or replace in a message, sorted by offset."""
 
     def __init__(self) -> None:
         if not cython.compiled:
@@ -210,12 +212,12 @@ class Cuts:
         self.count = 0
 
     def clear(self) -> int:
-        """Nothing, for a start."""
+        """Remove all edits."""
         self.count = 0
         return 0
 
     def add(self, start: int, end: int, text: bytes) -> int:
-        """`text` instead of what lies from `start` to `end`."""
+        """Add an edit that replaces the bytes from `start` to `end` with `text`."""
         at = self.count
         if at == _CUTS:
             raise BadMessage("more edits than a message has lines")
@@ -231,7 +233,7 @@ class Cuts:
         return 0
 
     def add_routes(self, request: Message, count: int) -> int:
-        """The first `count` Route values go."""
+        """Add edits that remove the first `count` Route values."""
         p = request.data
         if not cython.compiled:
             p = request.data + b"\0"
@@ -251,7 +253,7 @@ class Cuts:
         return 0
 
     def add_edits(self, message: Message, edits: tuple[tuple[int, bytes | None], ...]) -> int:
-        """Header lines that get another value, or go."""
+        """Add edits from (header index, new value) pairs; a value of None removes the line."""
         for index, value in edits:
             if not 0 <= index < message.header_count:
                 raise IndexError(index)
@@ -262,7 +264,7 @@ class Cuts:
         return 0
 
     def write(self, draft: Draft, message: Message) -> bytes:
-        """The draft, then the headers and body of the message with these cuts made in them."""
+        """Append the message's edited headers and body to `draft`, and return the result."""
         data = message.data
         at = message.first_line_end
         for index in range(self.count):
@@ -286,11 +288,11 @@ def forwarded_request(
     edits: tuple[tuple[int, bytes | None], ...] = (),
     branch: bytes = b"",
 ) -> bytes:
-    """The request as it goes on (§16.6): `via` and `insert` are lines put before the first header.
+    """Build the request to forward (§16.6), with `via` and `insert` before the first header.
 
-    With `branch`, `via` is the line up to it. `top_via` replaces the value that was topmost;
-    `edits` are (header index, new value or None to take the line away); `max_forwards` below zero
-    leaves that header as it is.
+    If `branch` is given, `via` is the Via line up to the branch value. `top_via` replaces the
+    previously topmost Via value. `edits` are (header index, new value or None to remove the line).
+    A negative `max_forwards` leaves that header unchanged.
     """
     draft = _draft
     draft.begin()
@@ -326,7 +328,7 @@ def forwarded_response(
     edits: tuple[tuple[int, bytes | None], ...] = (),
     insert: bytes = b"",
 ) -> bytes:
-    """The response without its topmost Via value (§16.7 step 3)."""
+    """Build the response to forward, without its topmost Via value (RFC 3261 §16.7 step 3)."""
     data = response.data
     p = data
     if not cython.compiled:
@@ -334,11 +336,11 @@ def forwarded_response(
     index = response.first_of(VIA)
     end = response.value_end[index]
     after = skip_lws(p, response.via_at[13], end)
-    while after < end and p[after] == ord(";"):  # one too many, which is no part of the value
+    while after < end and p[after] == ord(";"):  # skip an extra ";", which is not part of the value
         after = skip_lws(p, after + 1, end)
     cuts = _cuts
     cuts.clear()
-    if after < end:  # the comma
+    if after < end:  # another value follows a comma
         cuts.add(response.via_at[14], skip_lws(p, after + 1, end), b"")
     elif response.next_of(index) < 0:
         raise BadMessage("Via: the response is for us")
@@ -357,7 +359,7 @@ _cuts = Cuts()
 
 
 def _lines(message: Message, number: int) -> bytes:
-    """Every line of a header as it stands."""
+    """Return all lines of the header with ID `number`, exactly as received."""
     pieces = []
     index = message.first_of(number)
     while index >= 0:
@@ -369,7 +371,7 @@ def _lines(message: Message, number: int) -> bytes:
 def _same_hop(
     sent: Message, method: bytes, to_line: bytes, max_forwards: int, more: bytes = b""
 ) -> bytes:
-    """A request of ours that must match one sent before: same branch, target, route and call."""
+    """Build an ACK or CANCEL with the branch, Request-URI, Route and Call-ID of `sent`."""
     return b"".join(
         (
             method + b" " + sent.request_uri + b" SIP/2.0\r\nVia: ",
@@ -387,15 +389,15 @@ def _same_hop(
 
 
 def ack_for(request_sent: Message, response: Message, max_forwards: int = 70) -> bytes:
-    """The ACK of a client transaction for a final response other than 2xx (§17.1.1.3)."""
+    """Build a client transaction's ACK for a non-2xx final response (RFC 3261 §17.1.1.3)."""
     return _same_hop(request_sent, b"ACK", _lines(response, TO), max_forwards)
 
 
 def cancel_for(request_sent: Message, max_forwards: int = 70, reason: bytes = b"") -> bytes:
-    """The CANCEL of a request sent before (§9.1); `reason` are whole lines (RFC 3326)."""
+    """Build the CANCEL for a sent request (§9.1); `reason` holds Reason lines (RFC 3326)."""
     return _same_hop(request_sent, b"CANCEL", _lines(request_sent, TO), max_forwards, reason)
 
 
 def reason_lines(cancel: Message) -> bytes:
-    """What a CANCEL says of why it came."""
+    """Return the Reason header lines of a CANCEL."""
     return _lines(cancel, REASON)

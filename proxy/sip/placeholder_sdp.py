@@ -1,6 +1,6 @@
-"""What a server says of its media that has none: a party that takes every codec and is not heard.
+"""Placeholder SDP for a party without media, which accepts every audio codec and sends nothing.
 
-Whoever waits there gets music all the same if a media engine plays it on this side's behalf.
+The other party still hears music on hold if a media relay plays it on this party's behalf.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from typing import Final
 from proxy.sip.address import Address
 from proxy.sip.sdp import parse_description
 
-DISCARD: Final = 9  # the port that nothing comes from, and where nobody listens (RFC 863)
+DISCARD: Final = 9  # the discard port (RFC 863): nothing sends or listens there
 SECTION: Final = re.compile(rb"(?m)^(?=m=)")
 KEPT: Final = (b"a=rtpmap:", b"a=fmtp:", b"a=mid:")
 USUAL: Final = (
@@ -20,15 +20,15 @@ USUAL: Final = (
 
 
 def silence(offer: bytes, here: Address, version: int, is_heard: bool) -> bytes:
-    """The answer to an offer, or an offer if that is empty; `is_heard`: there will be sound.
+    """Build a placeholder SDP answer to `offer`, or an offer if `offer` is empty.
 
-    Empty: the offer has no sound.
+    `is_heard` means that audio will be played. Return b"" if the offer has no audio stream.
     """
     sections = SECTION.split(offer)
     said = [USUAL] if not offer else [answer_to(section) for section in sections[1:]]
     if not any(section.startswith(b"m=audio 9 ") for section in said):
         return b""
-    # Not sendonly: there are softphones that play nothing then, or ever again.
+    # Avoid sendonly: some softphones then play no audio, and never resume.
     is_open = is_heard and not parse_description(offer).is_hold
     direction = b"a=sendrecv\r\n" if is_open else b"a=inactive\r\n"
     kind = b"IP6" if here.is_v6 else b"IP4"
@@ -40,7 +40,7 @@ def silence(offer: bytes, here: Address, version: int, is_heard: bool) -> bytes:
 
 
 def answer_to(section: bytes) -> bytes:
-    """Take a stream of sound, and refuse any other (RFC 3264 §6)."""
+    """Answer one SDP media section: accept audio and reject anything else (RFC 3264 §6)."""
     first, *lines = section.splitlines()
     kind, _, more = first.partition(b" ")
     port, *rest = more.split(b" ")

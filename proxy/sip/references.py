@@ -1,8 +1,8 @@
-"""Headers that name an earlier request by its CSeq: whoever shifts numbers has to shift these too.
+"""Headers that refer to an earlier request by CSeq, and must change when CSeqs are shifted.
 
-RAck: 7 2 INVITE      a PRACK names the INVITE of its own sender (RFC 3262 §7.2)
-Event: refer;id=3     a SUBSCRIBE names a REFER of its own sender, a NOTIFY one of its receiver
-                      (RFC 3515 §2.4.6)
+- `RAck: 7 2 INVITE`: a PRACK refers to an INVITE from the same sender (RFC 3262 §7.2).
+- `Event: refer;id=3`: a SUBSCRIBE refers to a REFER from the same sender, and a NOTIFY to a REFER
+  from its recipient (RFC 3515 §2.4.6).
 """
 
 from __future__ import annotations
@@ -18,11 +18,15 @@ _RACK: Final = b"RAck", re.compile(rb"\d+\s+(\d{1,10})\s")
 _REFER: Final = b"Event", re.compile(rb"(?is)refer\s*(?:;.*?)??;\s*id\s*=\s*(\d{1,10})\s*(?:;|$)")
 NAMING: Final = {"PRACK": _RACK, "SUBSCRIBE": _REFER, "NOTIFY": _REFER}
 NAMED = re.compile(rb"(?i)\b(from|to|local|remote)(-tag\s*=\s*)([^;\s]+)")
-NAME_THEIR_OWN: Final = ("PRACK", "SUBSCRIBE")  # a request that has gone the way that they go
+# these refer to a request sent in the same direction
+NAME_THEIR_OWN: Final = ("PRACK", "SUBSCRIBE")
 
 
 def shifted(request: Message, shift: Callable[[int], int]) -> dict[int, bytes]:
-    """The new values of such lines of a request, by their index; what is no CSeq stays as it is."""
+    """Apply `shift` to the CSeq in RAck or Event; return the new values by header index.
+
+    Lines without a valid CSeq number are left out.
+    """
     name, pattern = NAMING[request.method]
     values = {}
     for index in request.lines_named(name):

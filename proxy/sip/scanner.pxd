@@ -1,4 +1,4 @@
-"""Types of the scanner."""
+"""Cython declarations for the pre-parse datagram scanner."""
 
 cimport cython
 

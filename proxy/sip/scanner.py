@@ -1,4 +1,4 @@
-"""What can be told of a datagram before it is parsed: its kind, and whose call it belongs to."""
+"""Quick checks on a datagram before parsing: its protocol and its Call-ID."""
 
 from __future__ import annotations
 
@@ -24,17 +24,18 @@ SIP: Final = 2
 _FNV_OFFSET = FNV_OFFSET
 _FNV_PRIME = FNV_PRIME
 _32_BITS = 0xFFFFFFFF
-_LETTERS = int.from_bytes(b"    \0  \0", "little")  # of "Call-ID:": what makes them small
+_LETTERS = int.from_bytes(b"    \0  \0", "little")  # bits that lower-case the letters of "Call-ID:"
 _CALL_ID_IS = int.from_bytes(b"call-id:", "little")
 
 
 def classify(data: bytes) -> int:
-    """KEEPALIVE (nothing but CR, LF and NUL, or one byte), STUN or SIP."""
+    """Classify a datagram as KEEPALIVE (only CR, LF and NUL, or a single byte), STUN or SIP."""
     p = data
     end = len(data)
     if end < 2:
         return KEEPALIVE
-    # RFC 5389 §6: two zero bits, a length in words, the cookie. No SIP message starts so.
+    # RFC 5389 §6: two zero bits, a length in whole words, the magic cookie. SIP never starts like
+    # this.
     if (
         p[0] < 2
         and end >= 20
@@ -53,9 +54,9 @@ def classify(data: bytes) -> int:
 
 
 def stands_alone(data: bytes) -> bool:
-    """Whether this is most likely a request that its receiver answers without any state.
+    """Return True if a datagram is probably a request that any worker can handle statelessly.
 
-    REGISTER, and OPTIONS to a host and nobody there: registrations and keep-alives.
+    These are REGISTER, and OPTIONS without a user part (keepalives).
     """
     p = data
     end = len(data)
@@ -74,9 +75,9 @@ def stands_alone(data: bytes) -> bool:
 
 
 def find_call_id(data: bytes) -> int:
-    """Where the Call-ID's value lies, as start << 16 | end; -1 for none.
+    """Return the offsets of the Call-ID value as start << 16 | end, or -1 if there is none.
 
-    For every message that parse() accepts it is the value that parse() finds.
+    For every message that `parse` accepts, this is the same value that `parse` finds.
     """
     p = data
     if not cython.compiled:
@@ -108,11 +109,11 @@ def find_call_id(data: bytes) -> int:
 
 
 def _value_at(p: bytes, start: int, end: int) -> int:
-    """The word after a colon and white space, folds included."""
+    """Return start << 16 | end for the word after any white space and folds, or -1."""
     while start < end and LWS[p[start]]:
         start += 1
     at = span_call_id(p, start, end, CALL_ID_CHARS)
-    while p[at] > 32:  # ends at the NUL behind the bytes, at the latest
+    while p[at] > 32:  # stops at the terminating NUL at the latest
         at += 1
     if start == at or at > 0xFFFF:
         return -1
@@ -120,7 +121,7 @@ def _value_at(p: bytes, start: int, end: int) -> int:
 
 
 def call_id_hash(data: bytes) -> int:
-    """The 32-bit FNV-1a hash of a datagram's Call-ID; 0 when it has none."""
+    """Return the 32-bit FNV-1a hash of a datagram's Call-ID, or 0 if it has none."""
     found = find_call_id(data)
     if found < 0:
         return 0
@@ -128,7 +129,7 @@ def call_id_hash(data: bytes) -> int:
 
 
 def value_hash(p: bytes, start: int, end: int) -> int:
-    """The same hash of the Call-ID behind whose colon `start` is."""
+    """Return the FNV-1a hash of the Call-ID value that follows the colon before `start`."""
     if not cython.compiled:
         p += b"\0"
     found = _value_at(p, start, end)
@@ -136,14 +137,14 @@ def value_hash(p: bytes, start: int, end: int) -> int:
 
 
 def hash_call_id(call_id: bytes) -> int:
-    """The same hash of a Call-ID at hand."""
+    """Return the 32-bit FNV-1a hash of a Call-ID value."""
     return _fnv1a(call_id, 0, len(call_id))
 
 
 def _fnv1a(p: bytes, start: int, end: int) -> int:
     value = _FNV_OFFSET
     i = start
-    while i + 4 <= end:  # four at a time cost less than half
+    while i + 4 <= end:  # unrolled: more than twice as fast
         value = ((value ^ p[i]) * _FNV_PRIME) & _32_BITS
         value = ((value ^ p[i + 1]) * _FNV_PRIME) & _32_BITS
         value = ((value ^ p[i + 2]) * _FNV_PRIME) & _32_BITS

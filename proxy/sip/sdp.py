@@ -1,4 +1,4 @@
-"""The session description (RFC 4566) in a message: alone, or as a part of a multipart body."""
+"""Parsing and replacement of the SDP (RFC 4566) in a plain or multipart message body."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from proxy.sip.headers import find_param
 from proxy.sip.message import Message
 
 SDP: Final = b"application/sdp"
-BEGINS: Final = b"v=0"  # whatever the header says that some leave out
+BEGINS: Final = b"v=0"  # identifies SDP when Content-Type is missing
 STATIC: Final = {"0": "PCMU", "3": "GSM", "4": "G723", "8": "PCMA", "9": "G722", "18": "G729"}
 DIRECTIONS: Final = ("sendrecv", "sendonly", "recvonly", "inactive")
 NOWHERE: Final = ("0.0.0.0", "::")
@@ -22,7 +22,7 @@ _PART_TYPE = re.compile(rb"(?im)^content-type[ \t]*:[ \t]*application/sdp[ \t]*(
 
 @dataclass(slots=True)
 class Stream:
-    """One m= line with what belongs to it; `port` 0: it is refused, or has ended."""
+    """One SDP media section (m= line); `port` 0 means that the stream is rejected or ended."""
 
     kind: str  # "audio", "video", "image"
     port: int
@@ -34,28 +34,28 @@ class Stream:
 
 @dataclass(slots=True)
 class Description:
-    """What a message says of the media that its sender wants to send and to get."""
+    """The media streams of a parsed SDP offer or answer."""
 
     streams: list[Stream] = field(default_factory=list)
 
     @property
     def codecs(self) -> list[str]:
-        """Those of all streams, in capitals, the preferred first."""
+        """The codec names of all streams, in upper case and in order of preference."""
         return [name for stream in self.streams for name in stream.codecs]
 
     @property
     def addresses(self) -> list[str]:
-        """Where its sender wants media, as it believes."""
+        """The distinct connection addresses (c=) that the SDP advertises for active streams."""
         return list(dict.fromkeys(stream.address for stream in self.streams if stream.port))
 
     @property
     def has_video(self) -> bool:
-        """Whether there is a picture."""
+        """True if the SDP has an active video stream."""
         return any(stream.kind == "video" and stream.port for stream in self.streams)
 
     @property
     def is_hold(self) -> bool:
-        """Whether its sender wants no sound (RFC 3264 §8.4)."""
+        """True if the SDP puts all audio streams on hold (RFC 3264 §8.4)."""
         sound = [stream for stream in self.streams if stream.kind == "audio" and stream.port]
         return bool(sound) and all(
             stream.direction in ("sendonly", "inactive") or stream.address in NOWHERE
@@ -64,15 +64,15 @@ class Description:
 
 
 def read_description(message: Message) -> Description:
-    """What the description in a message says."""
+    """Parse the SDP in a message's body."""
     return parse_description(description_of(message))
 
 
 def parse_description(text: bytes) -> Description:
-    """What a description says; lines that make no sense are passed over."""
+    """Parse SDP text, skipping malformed lines."""
     found = Description()
     address, direction = "", DIRECTIONS[0]
-    names: dict[str, str] = {}  # of codecs, by the numbers of this stream
+    names: dict[str, str] = {}  # codec names by payload type, for the current stream
     for line in text.decode("utf-8", "replace").splitlines():
         kind, _, value = line.partition("=")
         words = value.split()
@@ -103,20 +103,20 @@ def parse_description(text: bytes) -> Description:
 
 
 def _name_codecs(stream: Stream | None, names: dict[str, str]) -> None:
-    """Put names in the place of numbers, once all lines of a stream have been read."""
+    """Replace a stream's payload type numbers with codec names, after its last line is read."""
     if stream is not None:
         known = STATIC | names
         stream.codecs = [known.get(each, each) for each in stream.codecs]
 
 
 def description_of(message: Message) -> bytes:
-    """The description in a message; empty: there is none."""
+    """Return the SDP in a message's body, or b"" if there is none."""
     start, end = _span(message)
     return message.data[start:end]
 
 
 def with_description(message: Message, text: bytes) -> Message:
-    """The message with another description in the place of its own."""
+    """Return a copy of the message with its SDP replaced by `text`."""
     start, end = _span(message)
     data = message.data
     body = data[message.body_start : start] + text + data[end : message.body_end]
@@ -124,7 +124,7 @@ def with_description(message: Message, text: bytes) -> Message:
 
 
 def _span(message: Message) -> tuple[int, int]:
-    """Where the description lies."""
+    """Return the start and end offsets of a message's SDP; they are equal if it has none."""
     start, end = message.body_start, message.body_end
     kind, _, params = (message.header(CONTENT_TYPE) or b"").partition(b";")
     kind = kind.strip().lower()
@@ -133,7 +133,7 @@ def _span(message: Message) -> tuple[int, int]:
     if kind.startswith(b"multipart/"):
         try:
             boundary = find_param(params, b"boundary")
-        except BadMessage:  # a proxy passes on a body that it cannot read (RFC 3261 §16.3)
+        except BadMessage:  # a proxy forwards bodies that it cannot parse (RFC 3261 §16.3)
             boundary = None
         if boundary:
             return _part(message.data, start, end, b"--" + boundary)
@@ -141,7 +141,7 @@ def _span(message: Message) -> tuple[int, int]:
 
 
 def _part(data: bytes, start: int, end: int, boundary: bytes) -> tuple[int, int]:
-    """Where the part with the description lies between boundaries (RFC 2046 §5.1)."""
+    """Return the offsets of the SDP part in a multipart body (RFC 2046 §5.1)."""
     at = data.find(boundary, start, end)
     while at >= 0:
         head = at + len(boundary)

@@ -1,4 +1,4 @@
-"""What OpenSIPS calls a listener in its tables: `udp:192.0.2.1:5060`, where we say `reach`."""
+"""Conversion to and from the socket names in OpenSIPS tables, such as `udp:192.0.2.1:5060`."""
 
 from __future__ import annotations
 
@@ -8,12 +8,12 @@ TRANSPORT_IS: Final = b";transport="
 
 
 def socket_name(reach: bytes) -> bytes:
-    """OpenSIPS' name of a listener."""
+    """Convert "host:port[;transport=x]" to OpenSIPS' "transport:host:port"."""
     hostport, _, more = reach.partition(TRANSPORT_IS)
     return (more.partition(b";")[0] or b"udp") + b":" + hostport
 
 
 def socket_reach(name: bytes) -> bytes:
-    """The opposite; nothing for what is no name of a listener."""
+    """Convert OpenSIPS' "transport:host:port" to "host:port[;transport=x]"; b"" if invalid."""
     transport, _, hostport = name.partition(b":")
     return hostport if transport == b"udp" or not hostport else hostport + TRANSPORT_IS + transport

@@ -1,4 +1,4 @@
-"""STUN Binding on the SIP port (RFC 5389 §7, RFC 5626 §4.4.2): phones ask to keep a NAT open."""
+"""STUN Binding responses on the SIP port, used as NAT keepalive (RFC 5389 §7, RFC 5626 §4.4.2)."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ def _xor(left: bytes, right: bytes) -> bytes:
 
 
 def stun_binding_response(data: bytes, source: Address) -> bytes:
-    """The success response to a Binding request; b"" for any other STUN message."""
+    """Build the success response to a STUN Binding request; b"" for any other message."""
     if len(data) < _HEADER.size:
         return b""
     kind, length, cookie, transaction = _HEADER.unpack_from(data)

@@ -1,4 +1,4 @@
-"""Types of URIs."""
+"""Cython declarations for the URI parser."""
 
 cimport cython
 

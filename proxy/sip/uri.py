@@ -1,4 +1,4 @@
-"""SIP URIs: RFC 3261 §19.1. Other schemes keep their text and have no host."""
+"""Parsing and comparison of SIP URIs (RFC 3261 §19.1). Other schemes are opaque text."""
 
 from __future__ import annotations
 
@@ -31,8 +31,9 @@ _URI_BYTES = bounds.URI_BYTES
 _PARAMS = bounds.PARAMS
 _AOR_BYTES = bounds.AOR_BYTES
 _DEFAULT_PORTS = {b"sip": 5060, b"sips": 5061}
-# Escaped and bare are the same character (§19.1.4), but for these: the first would end the user
-# part elsewhere, the others have a meaning of their own in parameters and headers (RFC 2396 §2.2).
+# An escaped character equals its literal form (§19.1.4), with these exceptions. The first set would
+# move the end of the user part; the second has special meaning in parameters and headers (RFC 2396
+# §2.2).
 _ESCAPED_IN_USER = frozenset(b':@%"<>\\')
 _RESERVED = frozenset(b";/?&=+$,") | _ESCAPED_IN_USER
 _PLAIN = frozenset(
@@ -46,7 +47,7 @@ _MATCHED_PARAMS = (b"user", b"ttl", b"method", b"maddr", b"transport")
 @cython.freelist(64)
 @cython.cclass
 class Uri:
-    """One URI. `params` and `headers` are the raw text after the first ';' and the first '?'."""
+    """A parsed URI. `params` and `headers` are the raw text after the first ';' and '?'."""
 
     __slots__ = (
         "headers",
@@ -79,7 +80,7 @@ class Uri:
     lr: bool
 
     def param(self, name: bytes) -> bytes | None:
-        """A parameter's value: None when absent, b"" when it has none."""
+        """Return a URI parameter's value; None if absent, b"" if it has no value."""
         text = p = self.params
         wanted = name.lower()
         start, end = 0, len(text)
@@ -106,7 +107,7 @@ class Uri:
 
 
 def parse_uri(raw: bytes) -> Uri:
-    """The parts of a URI; BadMessage when it is malformed."""
+    """Parse a URI; raise BadMessage if it is malformed."""
     p = raw
     if not cython.compiled:
         p = raw + b"\0"
@@ -139,17 +140,17 @@ def parse_uri(raw: bytes) -> Uri:
 
 
 def names_host(value: bytes, host: bytes) -> bool:
-    """Whether a URI or a Contact, not parsed, most likely names this host: a quick look."""
+    """Return True if an unparsed URI or Contact probably has this host or a subdomain of it."""
     p = value
     return names_host_in(p, 1 if value and p[0] == ord("<") else 0, len(value), host)
 
 
 def names_host_in(p: bytes, start: int, end: int, host: bytes) -> bool:
-    """Whether the URI p[start:end] names this host, or a machine of it as in sip.example.com."""
+    """Return True if the URI p[start:end] has this host or a subdomain of it."""
     size = len(host)
     at = find_byte(p, start, end, ord("@")) + 1
     if at == 0:
-        at = start + 4  # behind sip:
+        at = start + 4  # skip "sip:"
     if at < end and p[at] == ord("["):
         at += 1
     stop = at + size
@@ -166,7 +167,7 @@ def names_host_in(p: bytes, start: int, end: int, host: bytes) -> bool:
 
 
 def _check_characters(p: bytes, end: int) -> int:
-    """The index of the '@' or -1, after every byte was found to be one that a URI may hold."""
+    """Validate a URI's characters and escapes; return the index of its '@', or -1."""
     if span_uri(p, 0, end, URI) < end:
         raise BadUri("A URI with a character that must be escaped")
     i = find_byte(p, 0, end, ord("%"))
@@ -175,7 +176,7 @@ def _check_characters(p: bytes, end: int) -> int:
             raise BadUri("A URI with a bad escape")
         i = find_byte(p, i + 1, end, ord("%"))
     at = find_byte(p, 0, end, ord("@"))
-    # Elsewhere it must be escaped (§25.1); two would let two parsers find two hosts.
+    # Any other "@" must be escaped (§25.1); with two, parsers could disagree on the host.
     if at >= 0 and find_byte(p, at + 1, end, ord("@")) >= 0:
         raise BadUri("A URI with two @")
     return at
@@ -225,7 +226,7 @@ def _lower(raw: bytes, p: bytes, start: int, end: int) -> bytes:
 
 
 def _read_params(made: Uri, p: bytes, i: int, end: int) -> int:
-    """Walk the parameters from i to the '?' or the end, noting those that routing asks for."""
+    """Scan the URI parameters from `i`, storing lr, transport and maddr; return their end."""
     count = 0
     while True:
         count += 1
@@ -243,7 +244,7 @@ def _read_params(made: Uri, p: bytes, i: int, end: int) -> int:
         if at == name_end:
             if i > at:
                 raise BadUri("A URI with a parameter that has no name")
-            # ;; says nothing, and some phones write it
+            # tolerate ";;", which some phones send
         elif same_name(p, at, name_end, b"lr"):
             made.lr = True
         elif same_name(p, at, name_end, b"transport"):
@@ -256,24 +257,24 @@ def _read_params(made: Uri, p: bytes, i: int, end: int) -> int:
 
 
 def _once(before: bytes, value: bytes, name: str) -> bytes:
-    """The value of a parameter that decides where a request goes: one, however often it is said."""
+    """Return a routing parameter's value; raise BadUri if it differs from an earlier one."""
     if before and value != before:
         raise BadUri(f"A URI with two different {name} parameters")
     return value
 
 
 def unescape_user(user: bytes) -> bytes:
-    """The canonical spelling of a user part: %2B49 is +49 (§10.3 step 5)."""
+    """Return the canonical form of a user part: %2B49 becomes +49 (RFC 3261 §10.3 step 5)."""
     return _unescaped(user, _ESCAPED_IN_USER) if holds(user, b"%") else user
 
 
 def _unescaped(text: bytes, kept: frozenset[int]) -> bytes:
-    """Escapes undone, but for those of the characters in `kept`."""
+    """Decode the percent-escapes of printable characters, except those in `kept`."""
     first, *rest = text.split(b"%")
     pieces = [first]
     for part in rest:
         value = int(part[:2], 16)
-        # %00 stays apart from what a C string would make of it (RFC 4475 §3.1.1.5).
+        # Keep %00 escaped, because it would truncate a C string (RFC 4475 §3.1.1.5).
         if 0x20 < value < 0x7F and value not in kept:
             pieces.append(bytes((value,)) + part[2:])
         else:
@@ -282,14 +283,14 @@ def _unescaped(text: bytes, kept: frozenset[int]) -> bytes:
 
 
 def escape_user(text: bytes) -> bytes:
-    """Any bytes as the user part of a URI (§25.1 user)."""
+    """Percent-escape arbitrary bytes for use as the user part of a URI (RFC 3261 §25.1)."""
     return b"".join(bytes((c,)) if c in _PLAIN else b"%%%02X" % c for c in text)
 
 
 def uri_with(uri: Uri, user: bytes | None, host: bytes | None, port: int | None) -> bytes:
-    """A SIP URI with other parts, the rest byte for byte; ValueError for what it cannot hold.
+    """Return a SIP URI with a new user, host or port; raise ValueError if one is invalid.
 
-    Port 0 takes the port away, and another host goes without the old one's port.
+    None keeps a part unchanged. Port 0 removes the port, and a new host drops the old port.
     """
     if not uri.is_sip:
         raise ValueError(f"only sip and sips URIs have parts to change, not {uri.raw!r}")
@@ -315,7 +316,7 @@ def uri_with(uri: Uri, user: bytes | None, host: bytes | None, port: int | None)
 
 
 def canonical_v6(host: bytes) -> bytes:
-    """An IPv6 address as every other spelling of it is written here, without brackets."""
+    """Return the canonical text form of an IPv6 address, without brackets."""
     return IPv6Address(host.decode("ascii")).compressed.encode("ascii")
 
 
@@ -324,7 +325,7 @@ def _canonical_host(uri: Uri) -> bytes:
 
 
 def is_plain(uri: Uri) -> bool:
-    """Whether user@host stands in the URI as it is found by, and nothing else behind the scheme."""
+    """Return True if the URI is just scheme:user@host, already in canonical AoR form."""
     size = len(uri.raw)
     at = size - len(uri.host)
     return (
@@ -336,10 +337,10 @@ def is_plain(uri: Uri) -> bool:
 
 
 def aor_key(uri: Uri, home: bytes = b"") -> bytes:
-    """The canonical `user@host` that a location record is found by (RFC 3261 §10.3 step 5).
+    """Return the canonical `user@host` key of a location record (RFC 3261 §10.3 step 5).
 
-    `home` is the domain whose users are meant, if not the host that stands in the URI. The port
-    says where a request goes and not who is meant.
+    If `home` is given, it replaces the URI's host as the domain. The port is omitted because it
+    does not identify the user.
     """
     if not uri.is_sip:
         key = uri.scheme + b":" + uri.user
@@ -360,7 +361,7 @@ def aor_key(uri: Uri, home: bytes = b"") -> bytes:
 
 
 def former_aor_key(uri: Uri) -> bytes:
-    """What version 0.1.0 found the same record by: host, port and escapes as they were written."""
+    """Return the AoR key that version 0.1.0 used, which kept the host, port and escapes."""
     user = _unescaped(uri.user, _RESERVED) if holds(uri.user, b"%") else uri.user
     key = user + b"@" + _canonical_host(uri)
     if uri.port and uri.port != _DEFAULT_PORTS[uri.scheme]:
@@ -377,7 +378,7 @@ def _param_map(text: bytes, separator: bytes) -> dict[bytes, bytes]:
 
 
 def uri_equal(a: Uri, b: Uri) -> bool:
-    """Whether two URIs are equivalent (RFC 3261 §19.1.4)."""
+    """Return True if two URIs are equivalent (RFC 3261 §19.1.4)."""
     if a.raw == b.raw:
         return True
     if a.scheme != b.scheme or a.port != b.port or a.is_sip != b.is_sip:

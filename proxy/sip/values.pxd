@@ -1,4 +1,4 @@
-"""Types of the scanners for Via and name-addr."""
+"""Cython declarations for the Via and name-addr scanners."""
 
 cimport cython
 

@@ -1,6 +1,7 @@
-"""The two values every message has: Via and name-addr (RFC 3261 §20), found without copying.
+"""Scanners that locate the parts of Via, name-addr and CSeq values (RFC 3261 §20).
 
-As in `grammar`; `out` is an array of 24 whose last four are the parameter at hand.
+They follow the conventions of `grammar` and copy nothing. `out` is an array of 24 offsets; the last
+four describe the current parameter.
 """
 
 from __future__ import annotations
@@ -43,17 +44,17 @@ _TAG = int.from_bytes(b"tag", "little")
 _Q = int.from_bytes(b"q", "little")
 _EXPIRES = int.from_bytes(b"expires", "little")
 _REG_ID = int.from_bytes(b"reg-id", "little")
-# The same as they stand in nearly every message; a word holds what comes before the last as well.
+# Common spellings, including the preceding delimiter, to be compared as one 64-bit word.
 _BRANCH_IS = int.from_bytes(b";branch=", "little")
 _RPORT_THERE = int.from_bytes(b";rport", "little")
 _RECEIVED_THERE = int.from_bytes(b";receive", "little")
 _TAG_IS = int.from_bytes(b";tag=", "little")
 _SIP_URI = int.from_bytes(b"<sip:", "little")
-_FIVE = 0xFFFFFFFFFF  # bytes of a word
+_FIVE = 0xFFFFFFFFFF  # mask for five bytes of a word
 
 
 def _scan_protocol(p: bytes, i: int, end: int) -> int:
-    """The index after `SIP / 2.0 /` and white space (RFC 3261 §25.1 sent-protocol)."""
+    """Return the index after `SIP / 2.0 /` and white space (RFC 3261 §25.1 sent-protocol)."""
     if i + 8 < end and word_at(p, i) == _PROTOCOL and TOKEN[p[i + 8]]:
         return i + 8
     if not same_name(p, i, min(i + 3, end), b"sip"):
@@ -71,12 +72,13 @@ def _scan_protocol(p: bytes, i: int, end: int) -> int:
 
 
 def scan_via(p: bytes, start: int, end: int, out: list[int]) -> int:
-    """One Via value to `out`, returns the index of the comma after it, or `end`.
+    """Scan one Via value into `out`; return the index of the following comma, or `end`.
 
-    out: 0-1 transport, 2-3 host (brackets included), 4 port (0 none), 5-6 branch, 7-8 received,
-    9-10 rport value, 11 where its name ends, 12 the first ';' (or the end of the value),
-    13 the end of the value, 14 its start, 15-16 maddr, 17-18 ttl, 19 the start of received's
-    name. A start of -1 means absent; rport without a value has 9 == 10, without a = also 11.
+    Indexes of `out`: 0-1 transport, 2-3 host (with brackets), 4 port (0: none), 5-6 branch, 7-8
+    received, 9-10 rport value, 11 end of the rport name, 12 the first ';' (or the end of the
+    value), 13 end of the value, 14 its start, 15-16 maddr, 17-18 ttl, 19 start of the received
+    name. A start of -1 means absent. For rport without a value, 9 equals 10; without "=", 11 is
+    equal too.
     """
     i = skip_lws(p, start, end)
     out[14] = i
@@ -88,7 +90,7 @@ def scan_via(p: bytes, start: int, end: int, out: list[int]) -> int:
     while i < end and TOKEN[p[i]]:
         i += 1
     out[1] = i
-    # At least one LWS parts the transport from sent-by (via-parm of §25.1).
+    # LWS must separate the transport from sent-by (via-parm in §25.1).
     if i == out[0] or i == end or not LWS[p[i]]:
         raise BadMessage("Via: bad transport")
     i = skip_lws(p, i, end)
@@ -121,7 +123,7 @@ def scan_via(p: bytes, start: int, end: int, out: list[int]) -> int:
 
 
 def _scan_usual_via(p: bytes, i: int, end: int, out: list[int]) -> int:
-    """A Via as nearly everybody writes it, for scan_via(); -1: that has to look closer."""
+    """Fast path of `scan_via` for a typical Via; return -1 if the full scan is needed."""
     if i + 16 > end or word_at(p, i) != _PROTOCOL or p[i + 11] != ord(" "):
         return -1
     if not (TOKEN[p[i + 8]] and TOKEN[p[i + 9]] and TOKEN[p[i + 10]]):
@@ -153,7 +155,7 @@ def _scan_usual_via(p: bytes, i: int, end: int, out: list[int]) -> int:
 
 
 def _scan_usual_via_param(p: bytes, i: int, end: int, out: list[int]) -> int:
-    """`;branch=`, `;rport` or `;received=`, each once and in lower case; -1 for anything else."""
+    """Scan a first, lower-case `;branch=`, `;rport` or `;received=`; -1 for anything else."""
     if i + 8 <= end and word_at(p, i) == _BRANCH_IS:
         slot = 5
         at = i + 8
@@ -207,22 +209,22 @@ def _scan_via_params(p: bytes, i: int, end: int, out: list[int]) -> int:
             slot = 17
         if slot == 0:
             continue
-        # What is routed by: once only, and never without its value.
+        # A parameter that affects routing may appear only once and must have a value.
         if out[slot] >= 0:
             raise BadMessage("Via: a parameter twice")
         if out[22] >= 0 and out[22] < out[23]:
             out[slot] = out[22]
             out[slot + 1] = out[23]
         elif slot == 9:
-            # RFC 3581 §3: the flag that asks to be filled in, from some phones with a =
+            # RFC 3581 §3: rport without a value; some phones add "="
             out[9] = out[10] = out[21] if out[22] < 0 else out[23]
-        elif slot != 5:  # a branch without a value is none, as before RFC 3261
+        elif slot != 5:  # an empty branch counts as absent, as before RFC 3261
             raise BadMessage("Via: a parameter without its value")
     return i
 
 
 def _scan_display(p: bytes, i: int, end: int, out: list[int]) -> int:
-    """A display name, if there is one; the index of the '<', or of the addr-spec."""
+    """Scan an optional display name; return the index of the '<' or of the addr-spec."""
     if p[i] == ord('"'):
         out[1] = skip_quoted(p, i, end)
         i = skip_lws(p, out[1], end)
@@ -239,12 +241,12 @@ def _scan_display(p: bytes, i: int, end: int, out: list[int]) -> int:
 
 
 def scan_name_addr(p: bytes, start: int, end: int, out: list[int]) -> int:
-    """One name-addr or addr-spec with its parameters; the index of the comma after it, or `end`.
+    """Scan a name-addr or addr-spec and its parameters; return the next comma's index or `end`.
 
-    out: 0-1 display name as written, 2-3 URI, 4 the first ';' (or the end of the value), 5 the
-    end of the value, 6-7 tag, 8 in <>, 9 the start of the value; of a Contact: 10-11 q,
-    12-13 expires, 14-15 +sip.instance, 16-17 reg-id. A start of -1 means absent, and a
-    tag then ends at -1 as well.
+    Indexes of `out`: 0-1 raw display name, 2-3 URI, 4 the first ';' (or the end of the value), 5
+    end of the value, 6-7 tag, 8 true if in <>, 9 start of the value. For a Contact: 10-11 q, 12-13
+    expires, 14-15 +sip.instance, 16-17 reg-id. A start of -1 means absent; an absent tag also ends
+    at -1.
     """
     i = skip_lws(p, start, end)
     if i >= end:
@@ -285,9 +287,9 @@ def scan_name_addr(p: bytes, start: int, end: int, out: list[int]) -> int:
 
 
 def _scan_usual_addr(p: bytes, i: int, end: int, out: list[int]) -> bool:
-    """`"Name" <sip:URI>;tag=...` up to the end, for scan_name_addr(); False: it must look closer.
+    """Fast path of `scan_name_addr` for `"Name" <sip:URI>;tag=...`; False if it does not apply.
 
-    Name and tag may be missing.
+    The display name and the tag are optional.
     """
     out[9] = out[0] = out[1] = i
     if p[i] == ord('"'):
@@ -353,7 +355,7 @@ def _scan_address_params(p: bytes, i: int, end: int, out: list[int]) -> int:
 
 
 def _is_that_tag(p: bytes, out: list[int]) -> bool:
-    """Whether a tag is that before it once more: some add theirs to each answer, as SIPp does."""
+    """Return True if a second tag equals the first. Some UAs, such as SIPp, repeat the tag."""
     length = out[7] - out[6]
     if out[23] - out[22] != length:
         return False
@@ -364,7 +366,7 @@ def _is_that_tag(p: bytes, out: list[int]) -> bool:
 
 
 def scan_cseq(p: bytes, start: int, end: int, out: list[int]) -> int:
-    """`number LWS method` (RFC 3261 §20.16): out[0] = the number, out[1:3] = the method."""
+    """Scan a CSeq value (RFC 3261 §20.16): out[0] is the number, out[1:3] the method's span."""
     after = start
     number = 0
     while after < end and 48 <= p[after] <= 57 and after - start < 10:
@@ -382,7 +384,7 @@ def scan_cseq(p: bytes, start: int, end: int, out: list[int]) -> int:
 
 
 def scan_single(p: bytes, start: int, end: int, out: list[int]) -> int:
-    """As `scan_name_addr` where there is one address, as in From and To; `end`."""
+    """Scan a value that must hold exactly one address, as in From and To; return `end`."""
     try:
         if scan_name_addr(p, start, end, out) == end:
             return end
@@ -394,7 +396,7 @@ def scan_single(p: bytes, start: int, end: int, out: list[int]) -> int:
 
 
 def _scan_named(p: bytes, start: int, end: int, out: list[int]) -> bool:
-    """Read `Smith, John <URI>`: with one address a comma in a display name parts nothing."""
+    """Scan `Smith, John <URI>`, whose unquoted display name has a comma; True on success."""
     i = start
     while i < end and p[i] != ord("<"):
         if p[i] == ord('"') or p[i] == ord("@"):
@@ -408,7 +410,7 @@ def _scan_named(p: bytes, start: int, end: int, out: list[int]) -> bool:
 
 
 def _scan_party(p: bytes, start: int, end: int, out: list[int]) -> int:
-    """One address and a tag of reasonable length."""
+    """Scan a From or To value, and check that it has one address and a short enough tag."""
     if scan_name_addr(p, start, end, out) != end:
         raise BadMessage("more than one address")
     return _check_tag(out)
@@ -429,7 +431,7 @@ def scan_parties(
     to_end: int,
     to_at: list[int],
 ) -> int:
-    """The values of From and To, each as scan_name_addr() has it."""
+    """Scan the From and To values into `from_at` and `to_at`, as `scan_name_addr` does."""
     try:
         _scan_party(p, from_start, from_end, from_at)
         _scan_party(p, to_start, to_end, to_at)
@@ -440,7 +442,7 @@ def scan_parties(
 
 
 def _scan_odd_party(p: bytes, start: int, end: int, out: list[int], name: str) -> int:
-    """The same with more patience, and a complaint that names the header."""
+    """Scan a From or To value leniently, and name the header in any error."""
     try:
         scan_single(p, start, end, out)
         _check_tag(out)

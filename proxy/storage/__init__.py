@@ -1,1 +1,1 @@
-"""OpenSIPS' tables, rows of them, write modes: what is stored, without the storing."""
+"""OpenSIPS table schemas, row formats and write modes, without any database I/O."""

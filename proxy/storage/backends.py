@@ -1,4 +1,4 @@
-"""Which databases are no SQL databases, by the scheme of their URLs."""
+"""Key-value (non-SQL) database backends, identified by URL scheme."""
 
 from __future__ import annotations
 
@@ -6,11 +6,11 @@ from typing import Final, NamedTuple
 
 
 class Product(NamedTuple):
-    """A key-value store: the module that speaks to it, and the package that this needs."""
+    """A key-value backend: the module that implements it and the package it requires."""
 
     module: str
-    package: str  # as it is imported
-    extra: str  # of sipherd, which installs it
+    package: str  # import name
+    extra: str  # the sipherd extra that installs the package
 
 
 _REDIS: Final = Product("workers.storage.redis_store", "redis", "redis")
@@ -19,5 +19,5 @@ KEY_VALUE: Final = {"redis": _REDIS, "rediss": _REDIS}
 
 
 def product_of(url: str) -> Product | None:
-    """What a URL leads to; None for SQL."""
+    """Return the key-value backend for a database URL, or None for an SQL database."""
     return KEY_VALUE.get(url.partition(":")[0].lower())

@@ -1,4 +1,4 @@
-"""When registrations and calls are written, by the names OpenSIPS has for it."""
+"""Database write modes for registrations and dialogs, under their OpenSIPS names."""
 
 from __future__ import annotations
 
@@ -9,8 +9,9 @@ WRITE_THROUGH: Final = "single-instance-sql-write-through"
 WRITE_BACK: Final = "single-instance-sql-write-back"
 FULL_SHARING: Final = "full-sharing-cachedb-cluster"
 SQL_ONLY: Final = "sql-only"
-PROMPT: Final = frozenset({WRITE_THROUGH, FULL_SHARING})  # before a REGISTER is answered
-MIRRORED: Final = PROMPT | {WRITE_BACK}  # the table in memory, and a database as well
+# written before the response to a REGISTER is sent
+PROMPT: Final = frozenset({WRITE_THROUGH, FULL_SHARING})
+MIRRORED: Final = PROMPT | {WRITE_BACK}  # the table is in memory and mirrored to a database
 
 Mode = Literal[
     "single-instance-no-db",
@@ -20,7 +21,7 @@ Mode = Literal[
     "sql-only",
 ]
 
-# OpenSIPS' db_mode of its dialog module.
+# Values of `db_mode` in the OpenSIPS dialog module.
 REALTIME: Final = "realtime"
 DELAYED: Final = "delayed"
 SHUTDOWN: Final = "shutdown"

@@ -1,10 +1,10 @@
-"""Rows that people provision, such as users and gateways: whose are the later ones.
+"""Versions and checksums for replicating provisioned rows, such as users and gateways.
 
-Each node of a cluster has a database of its own, and anybody may write into it. A record is all
-rows of one key; a row's number is not part of it, for each database gives its own. A node knows of
-each record when it was last written anywhere, and a sum of what it says. Nodes compare sums of
-4,096 buckets, and ask for what stands in those that differ. So it does not matter what got lost on
-the way, nor for how long a node was away.
+Each cluster node has its own database, and any of these may be written to. A record is the set of
+rows that share a key. Row ids are not part of a record, because each database assigns its own. For
+each record, a node stores a checksum of its contents and when it was last written on any node.
+Nodes compare the checksums of 4,096 buckets and request the records of the buckets that differ, so
+they converge regardless of lost messages or how long a node was down.
 """
 
 from __future__ import annotations
@@ -15,14 +15,14 @@ from hashlib import blake2b
 from typing import Any, Final, NamedTuple
 
 BUCKETS: Final = 4_096
-LARGEST: Final = 2**63 - 1  # that a column of any database holds
-_SHIFT: Final = 51  # of a record's number, to that of its bucket
+LARGEST: Final = 2**63 - 1  # the largest integer that every supported database can store
+_SHIFT: Final = 51  # right shift from a record id to its bucket number
 _SPREAD: Final = 0x9E3779B97F4A7C15
-NODE_BITS: Final = 16  # of a version; above them are milliseconds
+NODE_BITS: Final = 16  # low bits of a version; the higher bits are milliseconds
 NODES: Final = 2**NODE_BITS - 1
-FEW: Final = 20  # records: so many may go at once, whatever their share
+FEW: Final = 20  # this many records may always be deleted at once, whatever the table size
 
-# What makes two rows the same record, where the table itself has no unique columns that say so.
+# Columns that identify a record, for tables that have no unique constraint.
 KEYS: Final[dict[str, tuple[str, ...]]] = {
     "address": ("ip", "grp", "mask", "port", "proto"),
     "dispatcher": ("destination", "setid"),
@@ -48,26 +48,26 @@ USUAL: Final = (
 
 
 class KnownRecord(NamedTuple):
-    """What a node knows of a record."""
+    """The version and checksums that a node stores for one provisioned record."""
 
-    version: int  # when it was noticed where it was written, and which node that was
-    told: int  # the sum of its rows there; 0: it was removed
-    here: int  # the same in this database, which may lack a column or cut a text off
+    version: int  # when the writing node detected the change, and that node's id
+    told: int  # checksum of the rows on the writing node; 0 if the record was deleted
+    here: int  # checksum in the local database, which may lack a column or truncate text
 
 
 def number_of(table: str, key: Sequence[object]) -> int:
-    """The number under which a record is known."""
+    """Return the id of a record: a hash of its table name and key."""
     return _sum("\x1f".join([table, *map(str, key)]))
 
 
 def sum_of(names: Sequence[str], row: Sequence[Any]) -> int:
-    """What a row says. Empty columns count for nothing: a newer table has more of them."""
+    """Return a row's checksum, ignoring empty columns because newer schemas have more."""
     said = [f"{n}={v}" for n, v in zip(names, row, strict=True) if v is not None and v != ""]
     return _sum("\x1f".join(said))
 
 
 def added(total: int, more: int) -> int:
-    """The sum of several rows, in whatever order; 0 stands for none."""
+    """Combine row checksums in an order-independent way. 0 means no rows."""
     return (total + more) % LARGEST
 
 
@@ -77,24 +77,27 @@ def _sum(text: str) -> int:
 
 
 def first_version(node: int) -> int:
-    """Of what was there before anybody looked: any later change wins, then the lowest node."""
+    """Return the version for records that existed before replication started.
+
+    Any later change wins over it. Between two initial versions, the lowest node id wins.
+    """
     return NODES - node
 
 
 def next_version(now_ms: int, node: int, former: int) -> int:
-    """Of a change noticed now; later than what it replaces, whatever the clocks say."""
+    """Return the version for a change detected now, above `former` despite clock skew."""
     return max(now_ms, (former >> NODE_BITS) + 1) << NODE_BITS | node
 
 
 class KnownRecords:
-    """All records that a node knows, and the sums that it compares with others'."""
+    """All provisioned records known to a node, with the bucket checksums that peers compare."""
 
     def __init__(self, tables: Sequence[str]) -> None:
         self.tables: dict[str, dict[int, KnownRecord]] = {table: {} for table in tables}
         self.sums = array("Q", bytes(8 * BUCKETS))
 
     def put(self, table: str, number: int, state: KnownRecord) -> None:
-        """A record is this now."""
+        """Store the new state of a record and update its bucket's checksum."""
         former = self.tables[table].get(number)
         if former is not None:
             self._turn(number, former.told)
@@ -102,27 +105,30 @@ class KnownRecords:
         self.tables[table][number] = state
 
     def _turn(self, number: int, told: int) -> None:
-        """Put a record into its bucket's sum, or take it out."""
-        if told:  # one that was removed counts as one that never was
+        """XOR a record into its bucket's checksum. A second call removes it again."""
+        if told:  # a deleted record counts as if it had never existed
             mixed = (number ^ told * _SPREAD) & 0xFFFF_FFFF_FFFF_FFFF
             self.sums[number >> _SHIFT] ^= mixed
 
     @property
     def root(self) -> int:
-        """One number for all: equal at nodes that hold the same."""
+        """A hash of all bucket checksums, equal on nodes that hold the same records."""
         return int.from_bytes(blake2b(self.sums.tobytes(), digest_size=8).digest(), "little")
 
     def lacks(self, table: str, number: int, version: int, told: int) -> bool:
-        """Whether somebody else's word on a record is later than what is known here."""
+        """Return True if a peer's record is unknown here, or is newer and has other contents."""
         state = self.tables[table].get(number)
         return state is None or (told != state.told and version > state.version)
 
     def differing(self, theirs: Sequence[int], first: int) -> Iterator[int]:
-        """The buckets from `first` on in which others hold something else."""
+        """Iterate over the buckets, starting at `first`, whose checksums differ from a peer's."""
         return (n for n in range(first, BUCKETS) if self.sums[n] != theirs[n])
 
     def changed(self, table: str, numbers: Iterable[int], sums: Mapping[int, int]) -> list[int]:
-        """Which of some records are others than they were; `sums` has those that are there."""
+        """Return the ids among `numbers` whose rows have changed in the local database.
+
+        `sums` holds the current checksums of the records that exist.
+        """
         states = self.tables[table]
         return [
             number
@@ -132,15 +138,15 @@ class KnownRecords:
 
 
 def is_sudden(gone: int, left: int) -> bool:
-    """Whether so much has gone at once that somebody may be about to fill the table anew."""
+    """Return True if so many records vanished at once that a re-import may be under way."""
     return gone > FEW and gone > left
 
 
 def bucket_of(number: int) -> int:
-    """The bucket of a record."""
+    """Return the bucket number for a record id."""
     return number >> _SHIFT
 
 
 def bounds_of(bucket: int) -> tuple[int, int]:
-    """The first and the last number of the records in a bucket."""
+    """Return the lowest and highest record id of a bucket."""
     return bucket << _SHIFT, (bucket + 1 << _SHIFT) - 1

@@ -1,7 +1,10 @@
-"""The questions other processes ask the storage process, and how they travel.
+"""Types and wire format of the queries that other processes send to the storage process.
 
-A question: u8 kind, u16 asker (a worker's number), u32 number, fields. An answer: u32 number, u8
-status, u8 whether more follows, rows. Fields: u16 count, u32 length (0xFFFFFFFF = NULL) and bytes.
+Query: u8 kind, u16 sender (a worker's number), u32 query id, fields.
+
+Result: u32 query id, u8 status, u8 flag for "more parts follow", rows.
+
+Fields: u16 count, then for each field a u32 length (0xFFFFFFFF = NULL) and its bytes.
 """
 
 from __future__ import annotations
@@ -20,42 +23,42 @@ _NULL: Final = 0xFFFF_FFFF
 
 
 class Kind(enum.IntEnum):
-    """What is asked."""
+    """The type of a storage query. Brackets in the comments list the query's fields."""
 
-    FLUSH = 1  # write what is pending now
+    FLUSH = 1  # write all pending changes now
     SYNC = 2  # compare the whole table with the database
-    SET_DATABASE = 3  # [index, allowed 0/1, try again 0/1]
-    SYNC_DIALOGS = 4  # load calls that a database has and the table has not
-    RESTORE_DIALOGS = 5  # empty the table of calls, and write those that are up
+    SET_DATABASE = 3  # [index, allowed 0/1, retry 0/1]
+    SYNC_DIALOGS = 4  # load dialogs that are in a database but not in memory
+    RESTORE_DIALOGS = 5  # empty the `dialog` table, then write the active dialogs
     SUBSCRIBER = 10  # [username, domain or NULL]
     URIS = 11  # [username, domain or NULL]
     ALIASES = 12  # [] or [alias_username, alias_domain or NULL]
     DOMAINS = 13
     ADDRESSES = 14
     DIALPLAN = 32
-    NODES = 15  # the rows of the table clusterer
-    HASHES = 17  # whether any user has one by SHA-256, and by SHA-512/256
-    QUERY = 16  # of a policy: [milliseconds, statement, name, value, …]
-    CHANGE = 31  # the same, and the answer is how many rows have changed
-    GATEWAYS = 18  # read the tables of gateways anew
-    ROWS = 30  # from another node, its number in place of the question's: about provisioned rows
+    NODES = 15  # the rows of the `clusterer` table
+    HASHES = 17  # whether any user has a SHA-256 hash, and a SHA-512/256 hash
+    QUERY = 16  # SQL from a policy: [milliseconds, statement, name, value, …]
+    CHANGE = 31  # like QUERY, but the result is the number of affected rows
+    GATEWAYS = 18  # reload the gateway tables
+    ROWS = 30  # provisioning sync message from a peer; the query id holds the peer's node id
     REGISTER = 20  # sql-only: [datagram, source, listener]
     LOOKUP = 21  # sql-only: [AoR]
 
 
 class Status(enum.IntEnum):
-    """How a question ended."""
+    """The outcome of a storage query."""
 
     ANSWERED = 0
-    UNAVAILABLE = 1  # no database, too many questions, or no answer in time
-    FAILED = 2  # the statement was refused; the log says why
+    UNAVAILABLE = 1  # no database, too many queries, or a timeout
+    FAILED = 2  # the database rejected the statement; the log says why
     TOO_LARGE = 3
     TOO_MANY = 4
-    TOO_LATE = 5  # the database has ended a query that took longer than it may
+    TOO_LATE = 5  # the database aborted a query that exceeded its time limit
 
 
 class StorageQuery(NamedTuple):
-    """A question as it arrives."""
+    """A query as the storage process receives it."""
 
     kind: int
     asker: int
@@ -64,7 +67,7 @@ class StorageQuery(NamedTuple):
 
 
 class Part(NamedTuple):
-    """One message of an answer."""
+    """One message of a storage query's result, which may span several messages."""
 
     number: int
     status: int
@@ -73,13 +76,13 @@ class Part(NamedTuple):
 
 
 def encode_question(question: StorageQuery) -> bytes:
-    """The message of a question."""
+    """Serialize a storage query."""
     kind, asker, number, fields = question
     return _QUESTION.pack(kind, asker, number) + encode_fields(fields)
 
 
 def decode_question(data: bytes) -> StorageQuery:
-    """The question in a message; ValueError when it is none."""
+    """Parse a storage query. Raise ValueError if the message is truncated."""
     try:
         fields, _ = _decode_fields(data, _QUESTION.size)
         kind, asker, number = _QUESTION.unpack_from(data)
@@ -89,13 +92,13 @@ def decode_question(data: bytes) -> StorageQuery:
 
 
 def encode_part(part: Part) -> bytes:
-    """The message of a part of an answer."""
+    """Serialize one part of a query result."""
     head = _ANSWER.pack(part.number, part.status, part.more)
     return head + b"".join(map(encode_fields, part.rows))
 
 
 def decode_part(data: bytes) -> Part:
-    """The part in a message; ValueError when it is none."""
+    """Parse one part of a query result. Raise ValueError if the message is truncated."""
     try:
         number, status, more = _ANSWER.unpack_from(data)
         rows: list[Fields] = []
@@ -109,7 +112,7 @@ def decode_part(data: bytes) -> Part:
 
 
 def encode_fields(fields: Fields) -> bytes:
-    """A row, or the fields of a question."""
+    """Serialize a result row or the fields of a query."""
     pieces = [_COUNT.pack(len(fields))]
     for field in fields:
         if field is None:
@@ -137,7 +140,7 @@ def _decode_fields(data: bytes, at: int) -> tuple[Fields, int]:
 
 
 def field_of(value: object) -> bytes | None:
-    """A column as a field: text as UTF-8, numbers in decimal."""
+    """Convert a column value to a message field: text as UTF-8, numbers in decimal."""
     if value is None or isinstance(value, bytes):
         return value
     return str(value).encode("utf-8", "replace")

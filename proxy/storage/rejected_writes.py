@@ -1,9 +1,10 @@
-"""Which registrations the database has refused, as the storage process tells workers.
+"""Shared page that tells workers which registration writes the database rejected.
 
-It says so on a page before it says that all until then has been written. A registration is named by
-a mark: a hash of its AoR and its version. The page: u64 position, then the marks of the last ones.
-Where there were more at once than it has room for, `position` is the end of the doubt: a change
-before that place in the change ring may have been among them.
+The storage process updates the page before it reports that all changes up to that point are
+written. A write is identified by a mark: a hash of its AoR and version. The page holds a u64
+position followed by the marks of the most recent rejected writes. If more writes were rejected at
+once than fit on the page, any change before that position in the change ring may have been among
+them.
 """
 
 from __future__ import annotations
@@ -21,13 +22,13 @@ REMEMBERED: Final = 3_000
 
 
 def mark_of(aor: bytes, version: int) -> int:
-    """The name of one change of one AoR."""
+    """Return the hash that identifies one change to one AoR."""
     digest = blake2b(aor, digest_size=8, key=version.to_bytes(8, "little")).digest()
     return int.from_bytes(digest, sys.byteorder)
 
 
 class Refusals:
-    """What the page says, for one worker; looked at anew when it has changed."""
+    """A worker's cached view of the rejected registration writes."""
 
     def __init__(self, page: Page) -> None:
         self.page = page
@@ -36,7 +37,7 @@ class Refusals:
         self._serial = 0
 
     def look(self) -> bool:
-        """Read what is new; whether there is anything."""
+        """Re-read the page if it has changed. Return True if it has ever been written."""
         serial = self.page.serial
         if serial != self._serial:
             self._serial = serial
@@ -46,7 +47,7 @@ class Refusals:
 
 
 class RefusalLog:
-    """The page as its one writer keeps it; what the one before it has written still holds."""
+    """The single writer of the rejected-writes page. It keeps its predecessor's entries."""
 
     def __init__(self, page: Page) -> None:
         self.page = page
@@ -54,7 +55,7 @@ class RefusalLog:
         self.marks = deque(marks, REMEMBERED)
 
     def add(self, marks: Iterable[int], position: int) -> None:
-        """These were refused, all of them before `position` in the change ring."""
+        """Publish rejected writes, all of which precede `position` in the change ring."""
         new = list(marks)
         if new:
             if len(new) > REMEMBERED:

@@ -1,13 +1,17 @@
-"""What nodes tell each other of provisioned rows. Whatever gets lost is asked for again.
+"""Messages with which nodes replicate provisioned rows. Lost data is requested again.
 
-The first byte says which message it is, then `u64` mark: a hash of the names of the tables. Nodes
-with other tables do not compare.
+The first byte is the message type. It is followed by a `u64` mark, a hash of the names of the
+shared tables. Nodes that share different tables do not synchronize.
 
-TOLD (1): `u64` root, a hash of all sums. Every two seconds, and after a change.
-ASK (2): `u16` bucket · 4,096 `u64`, the sums of the buckets. Sent to a node whose root differs.
-ROWS (3): JSON, the answer: the records of buckets that differ, from the one asked for on, each as
-[table, key, version, sum, rows]; without rows it was removed. `next` is the bucket to go on with, 0
-when that was all. `columns` has the names of each table's columns.
+`TOLD` (1): `u64` root hash of all checksums. Sent every two seconds and after a change.
+
+`ASK` (2): `u16` first bucket, then the 4,096 `u64` bucket checksums. Sent to a node whose root hash
+differs.
+
+`ROWS` (3): the response, in JSON. It holds the records of the differing buckets, starting at the
+requested bucket, each as [table, key, version, checksum, rows]. A record without rows was deleted.
+`next` is the bucket to continue with, or 0 at the end. `columns` lists the column names of each
+table.
 """
 
 from __future__ import annotations
@@ -26,7 +30,8 @@ from proxy.storage.provisioned import BUCKETS, LARGEST
 TOLD: Final = 1
 ASK: Final = 2
 ROWS: Final = 3
-MESSAGE_BYTES: Final = 65_536  # of records, after which an answer is sent; one alone may be longer
+# record bytes after which a response is sent; a single record may exceed this
+MESSAGE_BYTES: Final = 65_536
 _HEAD: Final = Struct("<BQ")
 _ROOT: Final = Struct("<Q")
 _BUCKET: Final = Struct("<H")
@@ -35,7 +40,7 @@ Row = list[Any]
 
 
 class Record(NamedTuple):
-    """All rows of one key, as the node has them that wrote them last."""
+    """All rows that share a key, as stored on the node that wrote them last."""
 
     table: str
     key: list[str]
@@ -45,7 +50,7 @@ class Record(NamedTuple):
 
 
 class Answer(NamedTuple):
-    """Records of buckets that differ."""
+    """A sync response: the records of the buckets whose checksums differ."""
 
     columns: dict[str, list[str]]
     records: list[Record]
@@ -53,30 +58,30 @@ class Answer(NamedTuple):
 
 
 def mark_of(tables: Sequence[str]) -> int:
-    """Which tables a node shares."""
+    """Return a hash of the names of the tables that a node shares."""
     digest = blake2b("\n".join(sorted(tables)).encode(), digest_size=8).digest()
     return int.from_bytes(digest, "little")
 
 
 def encode_root(mark: int, root: int) -> bytes:
-    """A TOLD."""
+    """Serialize a message that announces this node's root hash."""
     return _HEAD.pack(TOLD, mark) + _ROOT.pack(root)
 
 
 def encode_ask(mark: int, first: int, sums: array[int]) -> bytes:
-    """An ASK."""
+    """Serialize a sync request with the bucket checksums and the first bucket to compare."""
     return _HEAD.pack(ASK, mark) + _BUCKET.pack(first) + _in_order(sums).tobytes()
 
 
 def encode_answer(mark: int, answer: Answer) -> bytes:
-    """A ROWS."""
+    """Serialize a sync response with the records of differing buckets."""
     records = [tuple(record) for record in answer.records]
     told = {"columns": answer.columns, "rows": records, "next": answer.following}
     return _HEAD.pack(ROWS, mark) + _json(told)
 
 
 def size_of(record: Record) -> int:
-    """The bytes that a record takes in a ROWS."""
+    """Return the size in bytes of a record in a sync response."""
     return len(_json(tuple(record)))
 
 
@@ -85,7 +90,7 @@ def _json(said: object) -> bytes:
 
 
 def decode(data: bytes) -> tuple[int, int, int | tuple[int, array[int]] | Answer]:
-    """Which message, its mark, and what it says; ValueError when it is none."""
+    """Parse a message into (type, table hash, payload). Raise ValueError if malformed."""
     try:
         kind, mark = _HEAD.unpack_from(data)
         if kind == TOLD:
@@ -119,12 +124,12 @@ def _answer(said: dict[str, Any]) -> Answer:
 
 
 def _plain(value: Any) -> str:
-    """A value that JSON has no form for, as databases take it."""
+    """Convert a value that JSON cannot represent to a string that databases accept."""
     return value.decode("utf-8", "replace") if isinstance(value, bytes) else str(value)
 
 
 def _in_order(sums: array[int]) -> array[int]:
-    """Numbers as they travel, on machines of either byte order."""
+    """Convert checksums between host byte order and the little-endian wire order."""
     if sys.byteorder == "big":
         sums = array("Q", sums)
         sums.byteswap()

@@ -1,8 +1,8 @@
-"""OpenSIPS 3.x's tables, column by column, so that its databases and tools work as they are.
+"""The OpenSIPS 3.x table definitions, so that its databases and tools work unchanged.
 
-Names, types, defaults and versions are OpenSIPS'; nothing is added but `subscriber.ha1b`, which
-Kamailio has and the control panel writes. SQLAlchemy's metadata is data about tables and touches no
-database: engines and drivers live in `workers/storage`.
+Names, types, defaults and versions are those of OpenSIPS. The only added column is
+`subscriber.ha1b`, which Kamailio has and the control panel writes. The SQLAlchemy metadata only
+describes tables and opens no database; engines and drivers are in `workers/storage`.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ METADATA: Final = MetaData()
 NEVER_MODIFIED: Final = "1900-01-01 00:00:01"
 MYSQL: Final = ("mysql", "mariadb")
 POSTGRESQL: Final = "postgresql"
-# OpenSIPS writes it without quotes, so that PostgreSQL knows it in small letters.
+# OpenSIPS does not quote this name, so PostgreSQL folds it to lower case.
 BINDING_URI: Final = quoted_name("binding_URI", quote=False)
 TABLE_OPTIONS: Final[dict[str, Any]] = {
     f"{dialect}_{option}": value
@@ -42,20 +42,20 @@ TABLE_OPTIONS: Final[dict[str, Any]] = {
 }
 
 UNSIGNED: Final = Integer().with_variant(mysql.INTEGER(unsigned=True), *MYSQL)
-# OpenSIPS' SMALLINT has a sign in PostgreSQL, and no room for a port above 32,767.
+# In PostgreSQL, the SMALLINT that OpenSIPS uses is signed and cannot hold ports above 32,767.
 UNSIGNED_SMALL: Final = (
     SmallInteger()
     .with_variant(mysql.SMALLINT(unsigned=True), *MYSQL)
     .with_variant(Integer(), POSTGRESQL)
 )
-# SQLite counts up only in a column that is called INTEGER, and takes 63 bits in it.
+# SQLite auto-increments only columns declared INTEGER, which hold 63 bits.
 UNSIGNED_BIG: Final = (
     BigInteger().with_variant(mysql.BIGINT(unsigned=True), *MYSQL).with_variant(Integer(), "sqlite")
 )
 
 
 class _AsItIs(UserDefinedType[Any]):
-    """A DATETIME in SQLite, where anything may stand in its place: nothing is made of it here."""
+    """An SQLite DATETIME column whose values are not converted, as it may hold any type."""
 
     cache_ok = True
 
@@ -72,12 +72,12 @@ def _id() -> Column[Any]:
 
 
 def _letters(width: int) -> CHAR:
-    """A text of OpenSIPS' tables; PostgreSQL would fill a CHAR with blanks."""
+    """Return a CHAR type, or VARCHAR on PostgreSQL, which would pad a CHAR with spaces."""
     return CHAR(width).with_variant(String(width), POSTGRESQL)
 
 
 def _text(name: str, width: int, default: str | None = "") -> Column[Any]:
-    """A text that may not be NULL; `default` None: it must be given."""
+    """Return a NOT NULL text column. With `default=None` it has no default value."""
     return Column(name, _letters(width), nullable=False, server_default=default)
 
 
@@ -100,7 +100,7 @@ def _table(name: str, *parts: Any, **more: Any) -> Table:
 
 version = _table(
     "version",
-    Column("table_name", _letters(32), primary_key=True),  # OpenSIPS' has a unique index instead
+    Column("table_name", _letters(32), primary_key=True),  # OpenSIPS has a unique index instead
     _number("table_version", 0),
 )
 location = _table(
@@ -124,7 +124,8 @@ location = _table(
     _maybe("sip_instance", 255),
     Column("kv_store", Text, nullable=True),
     _maybe("attr", 255),
-    Index("username_domain_idx", "username", "domain"),  # not OpenSIPS': sql-only asks by user
+    # not in OpenSIPS: sql-only mode queries by user
+    Index("username_domain_idx", "username", "domain"),
 )
 dialog = _table(
     "dialog",
@@ -248,7 +249,7 @@ load_balancer = _table(
     _text("description", 128),
     Index("dsturi_idx", "dst_uri"),
 )
-OPTIONAL: Final = {"optional": True}  # a database may lack it
+OPTIONAL: Final = {"optional": True}  # the table may be missing from a database
 dr_gateways = _table(
     "dr_gateways",
     _id(),
@@ -364,7 +365,7 @@ def _account(name: str, *more: Column[Any]) -> Table:
     )
 
 
-# Not OpenSIPS': which contacts nodes have removed, for others on this database that were away.
+# Not in OpenSIPS: tombstones of removed contacts, for nodes on this database that were down.
 removed = _table(
     "sipherd_removed",
     Column("id", UNSIGNED_BIG, primary_key=True, autoincrement=False),
@@ -374,7 +375,7 @@ removed = _table(
     _number("noted_at", None),
     Index("noted_at_idx", "noted_at"),
 )
-# Not OpenSIPS': what is known of the rows that nodes with databases of their own share.
+# Not in OpenSIPS: versions and checksums of the rows replicated between per-node databases.
 provisioned = _table(
     "sipherd_provisioned",
     Column("id", UNSIGNED_BIG, primary_key=True, autoincrement=False),
@@ -385,7 +386,8 @@ provisioned = _table(
     _number("here", None, UNSIGNED_BIG),
 )
 
-# Not OpenSIPS': how far each node's calls are in `acc` and `missed_calls`; two rows for each.
+# Not in OpenSIPS: how far each node's CDRs are written to `acc` and `missed_calls`. There are two
+# rows per node.
 accounted = _table(
     "sipherd_accounted",
     Column("id", UNSIGNED, primary_key=True, autoincrement=False),
@@ -417,5 +419,5 @@ VERSIONS: Final = {
     acc: 7,
     missed_calls: 5,
 }
-# What OpenSIPS up to 3.5 wants instead, and all it has: it does not start with another version.
+# Table versions that OpenSIPS up to 3.5 requires instead. It does not start with any other.
 FORMER_VERSIONS: Final = {domain: 3}

@@ -1,9 +1,10 @@
-"""The statements on OpenSIPS' tables, all by bound parameters.
+"""SQL statements for the OpenSIPS tables, all with bound parameters.
 
-SQLite and PostgreSQL take nearly the same ones, MariaDB and MySQL others.
+SQLite and PostgreSQL use nearly the same statements; MariaDB and MySQL need different ones.
 
-A row that carries our version (in `kv_store`, see registrar/rows.py) is never replaced by an older
-one, nor deleted by whoever knew an older one only: several nodes may write one table in any order.
+A row that carries a sipherd version (in `kv_store`, see registrar/rows.py) is never replaced by an
+older row, nor deleted by a node that knows only an older version. Several nodes can therefore write
+to one table in any order.
 """
 
 from __future__ import annotations
@@ -36,7 +37,7 @@ HIGHEST: Final = "f" * 16
 
 
 class Versioned(NamedTuple):
-    """Where a row of ours says how new it is: 16 hex digits behind a mark that begins a column."""
+    """The column that stores a row's version: a marker prefix followed by 16 hex digits."""
 
     table: Table
     column: str
@@ -44,22 +45,22 @@ class Versioned(NamedTuple):
 
     @property
     def begins(self) -> int:
-        """How long the mark is."""
+        """The length of the marker that precedes the version."""
         return len(self.mark)
 
     def literal(self, text: str, dialect: str, behind_mark: bool = False) -> str:
-        """Digits in SQL, alone or behind the mark."""
+        """Return an SQL literal for version digits, optionally preceded by the marker."""
         if isinstance(self.mark, bytes):
             digits = ((self.mark if behind_mark else b"") + text.encode()).hex()
             return f"'\\x{digits}'::bytea" if dialect == POSTGRESQL else f"X'{digits}'"
         return f"'{self.mark if behind_mark else ''}{text}'"
 
     def is_wrong(self, dialect: str, row: str = "") -> str:
-        """In SQL: whether what stands behind the mark is no version at all."""
+        """Return an SQL condition that is true if the text after the marker is not a version."""
         return f"{self.version(dialect, row)} > {self.literal(HIGHEST, dialect)}"
 
     def version(self, dialect: str, row: str = "") -> str:
-        """The version in SQL; its digits compare by their codes, not as a language has them."""
+        """Return an SQL expression for the version, compared by character code, not locale."""
         found = f"substr({row}{self.column}, {self.begins + 1}, 16)"
         if dialect == POSTGRESQL and isinstance(self.mark, str):
             return f'{found} COLLATE "C"'
@@ -69,7 +70,7 @@ class Versioned(NamedTuple):
 LOCATION: Final = Versioned(schema.location, "kv_store", OURS)
 DIALOG: Final = Versioned(schema.dialog, "vars", MARK)
 PAGE: Final = 10_000
-# On conflict: an update.
+# Dialects that support INSERT ... ON CONFLICT DO UPDATE.
 INSERTS: Final[dict[str, Callable[[Table], sqlite.Insert | postgresql.Insert]]] = {
     "sqlite": sqlite.insert,
     POSTGRESQL: postgresql.insert,
@@ -77,7 +78,7 @@ INSERTS: Final[dict[str, Callable[[Table], sqlite.Insert | postgresql.Insert]]] 
 
 
 def upsert(rows: Versioned, dialect: str) -> Insert:
-    """Insert a row or bring the one with its key up to date, unless that one is newer."""
+    """Build an upsert that leaves the existing row unchanged if that row is newer."""
     table, column, begins = rows.table, rows.column, rows.begins
     (key,) = table.primary_key.columns
     names = [each.name for each in table.columns if each is not key]
@@ -94,11 +95,11 @@ def upsert(rows: Versioned, dialect: str) -> Insert:
             index_elements=[key], set_={name: new[name] for name in names}, where=newer
         )
     insert_mysql = mysql.insert(table)
-    # Assignments take effect from left to right, so that which decides is the last.
+    # Assignments take effect from left to right, so the version column must come last.
     names.sort(key=lambda name: name == column)
     end = begins + 16
-    old = table.name  # SQLAlchemy gives the new row a name of its own with MySQL 8
-    # Bytes compare in a fraction of the time of letters. NULL is not newer.
+    old = table.name  # with MySQL 8, SQLAlchemy gives the new row an alias
+    # Binary comparison is much faster than collated comparison. NULL does not count as newer.
     is_newer = (
         f"LEFT({old}.{column},{end})>CAST(LEFT(VALUES({column}),{end}) AS BINARY) AND "
         f"LEFT({old}.{column},{end})<=CAST({rows.literal(HIGHEST, dialect, True)} AS BINARY)"
@@ -109,11 +110,12 @@ def upsert(rows: Versioned, dialect: str) -> Insert:
 
 
 def refresh(dialect: str) -> TextClause:
-    """Bring four columns of a row of `location` up to date if it carries the version `known`.
+    """Build an update of four columns of a `location` row whose version is `known`.
 
-    `known` and `now` are versions behind the mark. MySQL's form touches thousands of rows in one
-    statement (an UPDATE could not), counts each as two, and one that is not there as one: then the
-    transaction must not be committed. The others' counts a row as one.
+    The parameters `known` and `now` are versions including the marker. The MySQL form updates
+    thousands of rows in one statement, which an UPDATE could not. It counts each updated row as two
+    and each missing row as one; if a row was missing, the transaction must not be committed. The
+    other dialects count each row as one.
     """
     end = LOCATION.begins + 16
     if dialect in INSERTS:
@@ -139,7 +141,7 @@ def refresh(dialect: str) -> TextClause:
 
 @cache
 def delete_known(rows: Versioned, dialect: str) -> Delete:
-    """Delete a row unless it is newer than the `known` version (16 hex digits)."""
+    """Build a DELETE for a row that is not newer than version `known` (16 hex digits)."""
     (key,) = rows.table.primary_key.columns
     known: BindParameter[Any] = bindparam("known")
     ours: BindParameter[Any] = bindparam("ours", rows.mark)
@@ -152,32 +154,35 @@ def delete_known(rows: Versioned, dialect: str) -> Delete:
 
 
 def page(table: Table, limit: int = PAGE) -> Select[Any]:
-    """The next rows in the order of the primary key, from behind `after` on."""
+    """Build a SELECT for the next page of rows, those with a primary key above `after`."""
     (key,) = table.primary_key.columns
     return select(table).where(key > bindparam("after")).order_by(key).limit(limit)
 
 
 def of_aor(lock: bool) -> Select[Any]:
-    """All rows of one user; `lock` so that nobody else changes them before the commit."""
+    """Build a SELECT for one user's `location` rows, with FOR UPDATE if `lock` is set."""
     table = schema.location
     chosen = select(table).where(table.c.username == bindparam("username"))
     return chosen.with_for_update() if lock else chosen
 
 
 def of_users(names: Iterable[str]) -> Select[Any]:
-    """All rows of some users."""
+    """Build a SELECT for the `location` rows of the given usernames."""
     table = schema.location
     return select(table).where(table.c.username.in_(sorted(names)))
 
 
 def of_numbers(numbers: Iterable[int]) -> Select[Any]:
-    """Some rows."""
+    """Build a SELECT for the `location` rows with the given contact ids."""
     table = schema.location
     return select(table).where(table.c.contact_id.in_(sorted(numbers)))
 
 
 def of_others() -> Select[Any]:
-    """Any row that OpenSIPS has written; what was put in by hand has no time."""
+    """Build a SELECT for any one `location` row that OpenSIPS wrote.
+
+    Manually inserted rows have no modification time and do not match.
+    """
     table = schema.location.c
     theirs = (table.kv_store.is_(None), ~table.kv_store.startswith(OURS, autoescape=True))
     had_time = table.last_modified > literal(schema.NEVER_MODIFIED, schema.TIME)
@@ -185,22 +190,22 @@ def of_others() -> Select[Any]:
 
 
 def run_out() -> Select[Any]:
-    """The rows whose contacts have run out: looked for without a lock."""
+    """Build a non-locking SELECT for the `location` rows that have expired."""
     table = schema.location.c
     return select(schema.location).where(table.expires > 0, table.expires < bindparam("now"))
 
 
 def delete_run_out() -> Delete:
-    """Delete a row unless it has been refreshed."""
+    """Build a DELETE for an expired `location` row, unless it was refreshed meanwhile."""
     table = schema.location.c
     chosen = (table.contact_id == bindparam("identity"), table.expires > 0)
     return delete(schema.location).where(*chosen, table.expires < bindparam("now"))
 
 
 def note_removal(dialect: str) -> Insert:
-    """Insert the note of a removal, or bring it up to date if it tells of an older one."""
+    """Build an upsert for a contact's tombstone that replaces only an older tombstone."""
     table = schema.removed
-    names = ("record", "noted_at", "version")  # that which decides is the last
+    names = ("record", "noted_at", "version")  # the version decides, so it must be assigned last
     if dialect in INSERTS:
         insert = INSERTS[dialect](table)
         new = insert.excluded
@@ -217,19 +222,19 @@ def note_removal(dialect: str) -> Insert:
 
 
 def noted_removals() -> Select[Any]:
-    """The notes since a moment of the database's time."""
+    """Build a SELECT for the tombstones written at or after `since` (database time)."""
     notes = schema.removed.c
     columns = (notes.id, notes.aor, notes.record, notes.version)
     return select(*columns).where(notes.noted_at >= bindparam("since"))
 
 
 def drop_notes() -> Delete:
-    """Drop the notes from before a moment."""
+    """Build a DELETE for the tombstones written earlier than the parameter `before`."""
     return delete(schema.removed).where(schema.removed.c.noted_at < bindparam("before"))
 
 
 def keep_notes(dialect: str) -> Insert | TextClause:
-    """Insert what is known of provisioned rows, or replace it."""
+    """Build an upsert for the version and checksums of a provisioned record."""
     table = schema.provisioned
     if dialect in INSERTS:
         insert = INSERTS[dialect](table)

@@ -1,4 +1,4 @@
-"""What other processes want to know of the storage process: it says it on a page of JSON."""
+"""Status that the storage process publishes for other processes on a shared JSON page."""
 
 from __future__ import annotations
 
@@ -8,6 +8,9 @@ SETTLED = "removals_written"
 
 
 def settled(page: bytes, table_id: int) -> int:
-    """Removals with versions below this one are in the databases; 0 before anybody can say so."""
+    """Return the version below which a table's removals are all in the databases.
+
+    The result is 0 until the storage process has published one.
+    """
     said = orjson.loads(page).get(SETTLED, {}) if page else {}
     return int(said.get(str(table_id), 0))

@@ -1,1 +1,1 @@
-"""Streams without sockets: messages, keep-alives and frames are told apart, requests are held."""
+"""I/O-free logic for TCP, TLS and WebSocket: framing, keepalives and request retransmission."""

@@ -1,4 +1,4 @@
-"""How many connections there may be, and how many of them one source may have."""
+"""Connection admission control: limits on the total and per source address."""
 
 from __future__ import annotations
 
@@ -8,40 +8,40 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True, slots=True)
 class Bounds:
-    """As [streams] sets them."""
+    """The connection limits and timeouts from the [streams] settings."""
 
     connections: int
     per_source: int
     handshakes: int
-    is_exempt: Callable[[int], bool]  # from the bound for one source
-    held_bytes: int  # of requests that wait for an answer
-    unsent_bytes: int  # that one connection may have waiting
-    bound_s: float  # how long one may be silent by which somebody is registered
-    ringing_s: float  # and one by which a call rings
+    is_exempt: Callable[[int], bool]  # True if a source is exempt from `per_source`
+    held_bytes: int  # total size of requests awaiting a response
+    unsent_bytes: int  # send queue limit per connection
+    bound_s: float  # idle timeout of a connection with a registration
+    ringing_s: float  # idle timeout of a connection with a ringing call
 
 
 class Admission:
-    """Counts what is open; a source is a number as proxy/limits/source.py makes it."""
+    """Counts of open connections, in total and per source key (see `source_of`)."""
 
     def __init__(self, bounds: Bounds) -> None:
         self.bounds = bounds
         self.open = 0
         self.handshakes = 0
         self.by_source: dict[int, int] = {}
-        self.banned: frozenset[int] = frozenset()  # sources that the flood guard keeps out
+        self.banned: frozenset[int] = frozenset()  # sources banned by the flood guard
 
     @property
     def is_full(self) -> bool:
-        """Whether nobody at all may come in."""
+        """True if the limit on open connections has been reached."""
         return self.open >= self.bounds.connections
 
     @property
     def is_busy(self) -> bool:
-        """Whether whoever comes has to wait until others have shaken hands."""
+        """True if new connections must wait because too many handshakes are in progress."""
         return self.handshakes >= self.bounds.handshakes
 
     def enter(self, source: int) -> bool:
-        """One more of this source; False when it has as many as it may, or is banned."""
+        """Count a new connection; return False if its source is banned or at its limit."""
         if source in self.banned:
             return False
         count = self.by_source.get(source, 0)
@@ -52,7 +52,7 @@ class Admission:
         return True
 
     def leave(self, source: int) -> None:
-        """One less."""
+        """Count a connection from `source` as closed."""
         self.open -= 1
         count = self.by_source.pop(source) - 1
         if count:

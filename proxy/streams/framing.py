@@ -1,7 +1,7 @@
-"""A byte stream cut into messages (RFC 3261 §18.3) and keep-alives (RFC 5626 §3.5.1).
+"""Framing of a byte stream into SIP messages (RFC 3261 §18.3) and keepalives (RFC 5626 §3.5.1).
 
-What arrives whole is taken as it lies; only the rest of it is copied. However small the pieces are
-in which a message comes, each byte is looked at a fixed number of times.
+Complete messages are used without buffering; only a trailing partial message is copied. Each byte
+is examined a constant number of times, however fragmented the input is.
 """
 
 from __future__ import annotations
@@ -17,8 +17,8 @@ from proxy.streams.header_scan import MISSING, TOO_LARGE, UNREADABLE, measured, 
 if not cython.compiled:
     from proxy.sip.grammar import cut
 
-PING: Final = b"\r\n\r\n"  # among the messages: somebody wants to know whether we are there
-STUN = 20  # bytes before what its length counts
+PING: Final = b"\r\n\r\n"  # the CRLF keepalive ping, returned like a message
+STUN = 20  # not included in the STUN length field
 MOST = DATAGRAM_BYTES
 _MISSING = MISSING
 _UNREADABLE = UNREADABLE
@@ -27,23 +27,23 @@ END = b"\r\n\r\n"
 
 
 class Framer:
-    """One direction of one connection.
+    """A framer that splits the incoming bytes of one connection into SIP messages.
 
-    `feed` returns what has become whole. `fault` says why nothing more can be read from it; the
-    message at fault is then in `rest`.
+    `feed` returns the complete messages. After a framing error, `fault` is set, nothing more can be
+    read, and `rest` holds the offending message.
     """
 
     def __init__(self) -> None:
-        self.rest: bytearray | None = None  # of a message that has begun
-        self.wanted = 0  # the size of that, as soon as its headers are there
-        self.searched = 0  # up to here the headers do not end
-        self.line_ends = 0  # alone, one after the other
+        self.rest: bytearray | None = None  # an incomplete message
+        self.wanted = 0  # its total size, once its headers are complete
+        self.searched = 0  # offset searched so far for the end of the headers
+        self.line_ends = 0  # consecutive CRLFs between messages
         self.fault: BadMessage | None = None
 
     def whole(self, data: bytes, at: int) -> bytes | None:
-        """The message that begins there, if all of it has come, as nearly always.
+        """Fast path: return the message at offset `at` if it is complete.
 
-        None: `feed` what begins there.
+        If the result is None, pass the data from `at` on to `feed`.
         """
         p = data
         end = len(data)
@@ -58,7 +58,7 @@ class Framer:
         return message
 
     def feed(self, data: bytes) -> list[bytes]:
-        """The messages and PINGs that end in `data`."""
+        """Add received bytes and return the messages and PINGs that they complete."""
         rest = self.rest
         if rest is not None:
             rest += data
@@ -69,7 +69,7 @@ class Framer:
         return self.split(data)
 
     def is_whole(self, rest: bytearray) -> bool:
-        """Whether looking at what has gathered will lead anywhere."""
+        """Return True if the buffered bytes may now hold a complete message or an error."""
         if self.wanted > 0:
             return len(rest) >= self.wanted
         at = rest.find(END, self.searched)
@@ -77,7 +77,7 @@ class Framer:
         return at >= 0 or len(rest) > MOST or rest[0] < 32
 
     def split(self, data: bytes) -> list[bytes]:
-        """Take messages from the beginning, and keep what is left."""
+        """Return the complete messages at the start of `data` and buffer the remainder."""
         p = data
         end = len(data)
         found: list[bytes] = []
@@ -103,9 +103,9 @@ class Framer:
         return found
 
     def size_at(self, data: bytes, i: int, end: int) -> int:
-        """The size of the message that begins at i; 0 while that cannot be told."""
+        """Return the size of the message at index `i`, or 0 if it is not known yet or invalid."""
         p = data
-        if p[i] < 2:  # STUN, which no SIP message can be taken for (RFC 5389 §6)
+        if p[i] < 2:  # STUN; a SIP message never starts like this (RFC 5389 §6)
             return STUN + p[i + 2] * 256 + p[i + 3] if end - i >= 4 else 0
         if p[i] < 32:
             if p[i] == ord("\r") and i + 1 == end:
@@ -123,17 +123,17 @@ class Framer:
         return size
 
     def refuse(self, reason: str, status: int) -> int:
-        """From here on nobody can say where a message begins."""
+        """Record a framing error, after which message boundaries are unknown; return 0."""
         self.fault = BadMessage(reason, status)
         return 0
 
     def keep(self, data: bytes, i: int, end: int, size: int) -> None:
-        """This much has come of a message of `size` bytes, or of one that is not known yet."""
+        """Buffer data[i:end] as the start of a message of `size` bytes (0: size unknown)."""
         self.rest = bytearray(cut(data, i, end))
         self.wanted = size
         self.searched = max(end - i - 3, 0)
 
     @property
     def unfinished(self) -> int:
-        """How many bytes wait for the rest of their message."""
+        """The number of buffered bytes of an incomplete message."""
         return 0 if self.rest is None else len(self.rest)

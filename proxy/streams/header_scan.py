@@ -1,8 +1,7 @@
-"""What a stream knows of a message: how long it is, whose call, and what answers which request.
+"""A light scan of SIP headers for stream transports: size, Call-ID hash and Via branch.
 
-Everything else is the parser's business. Where the two could read a length differently the stream
-is closed (RFC 3261 §18.3): whoever is of two minds about where a message ends can be made to take
-the rest of one for another.
+Everything else is left to the parser. If this scan and the parser could disagree on a message's
+length, the connection is closed (RFC 3261 §18.3), because that would allow message smuggling.
 """
 
 from __future__ import annotations
@@ -26,14 +25,14 @@ if not cython.compiled:
     )
     from proxy.sip.scanner import value_hash
 
-MISSING: Final = -1  # in the place of a length
+MISSING: Final = -1  # error codes returned in place of a size
 UNREADABLE: Final = -2
 TOO_LARGE: Final = -3
 _BYTES = DATAGRAM_BYTES
 _MISSING = MISSING
 _UNREADABLE = UNREADABLE
 _TOO_LARGE = TOO_LARGE
-# Names as nearly everybody writes them, with the space behind the colon where there is room.
+# Common spellings of header names, with the space after the colon if it fits in the word.
 _BRANCH_IS = int.from_bytes(b";branch=", "little")
 _CALL_ID_IS = int.from_bytes(b"Call-ID:", "little")
 _CONTENT_IS = int.from_bytes(b"Content-", "little")
@@ -41,16 +40,16 @@ _LENGTH_IS = int.from_bytes(b"-Length:", "little")
 _CSEQ_IS = int.from_bytes(b"CSeq: ", "little")
 _VIA_IS = int.from_bytes(b"Via: ", "little")
 _NO_BODY = b"Content-Length: 0\r\n\r\n"
-_FIVE = 0xFFFFFFFFFF  # bytes of a word
+_FIVE = 0xFFFFFFFFFF  # mask for five bytes of a word
 _SIX = 0xFFFFFFFFFFFF
 
 
 class Head:
-    """What is known of a message.
+    """The result of a light header scan of one message.
 
-    `branch` is where that of its topmost Via lies, 0 for none; `kind` is A for ACK, C for CANCEL
-    (or the answer to one), 1 for anything else, and 0 where nobody has looked; `call` is the hash
-    of its Call-ID.
+    `branch` is the offset of the topmost Via's branch (0: none). `kind` is ord("A") for ACK,
+    ord("C") for a CANCEL or its response, 1 for other methods, and 0 if not determined. `call` is
+    the Call-ID hash.
     """
 
     def __init__(self) -> None:
@@ -60,20 +59,21 @@ class Head:
         self.call = 0
 
     def read(self, data: bytes, start: int, end: int) -> int:
-        """The size of the message that begins at `start`; 0 while its headers have not ended.
+        """Scan the message at `start` and return its size, or 0 if its headers are incomplete.
 
-        MISSING, UNREADABLE (no number, or two that differ) or TOO_LARGE where its Content-Length
-        says nothing to go by.
+        For an unusable Content-Length, return MISSING, UNREADABLE (not a number, or two different
+        values) or TOO_LARGE.
         """
         p = data
         length = _MISSING
-        at = -1  # behind the colon of a Content-Length
+        at = -1  # offset after the colon of a Content-Length
         knows_call = False
         self.data = b""
         self.begin(p, start, end)
         i = find_byte(p, start, end, 10) + 1
         while i > 0 and i + 1 < end:
-            if at >= 0 and p[i] != 32 and p[i] != 9:  # else the line before goes on
+            # otherwise this line continues the previous one
+            if at >= 0 and p[i] != 32 and p[i] != 9:
                 number = _number_at(p, at, i)
                 if number == _UNREADABLE or (length != _MISSING and length != number):
                     length = _UNREADABLE
@@ -117,7 +117,7 @@ class Head:
         return 0
 
     def pair(self, data: bytes, with_kind: bool) -> None:
-        """Only what a request and its answers have in common."""
+        """Scan only the branch and, if `with_kind`, the method, to match responses to requests."""
         p = data
         end = len(data)
         self.begin(p, 0, end)
@@ -133,14 +133,14 @@ class Head:
             i = find_byte(p, i, end, 10) + 1
 
     def begin(self, p: bytes, start: int, end: int) -> int:
-        """Nothing is known yet but what a request line says."""
+        """Reset the scan result, and set `kind` from the request line if there is one."""
         self.branch = self.branch_end = 0
         self.call = 0
         self.kind = 0 if end - start > 3 and p[start + 3] == ord("/") else _kind(p, start, end)
         return 0
 
     def tells_kind(self, p: bytes, i: int, end: int) -> bool:
-        """Whether the line at i is the CSeq of a response, which says what was asked for."""
+        """If the line at `i` is the CSeq, set `kind` from its method and return True."""
         if i + 8 <= end and word_at(p, i) & _SIX == _CSEQ_IS:
             i += 6
         else:
@@ -151,7 +151,7 @@ class Head:
         return True
 
     def find_branch(self, p: bytes, i: int, end: int) -> int:
-        """Keep the branch of the first Via value, if the line at i has one."""
+        """If the line at `i` is a Via, store the offsets of its first value's branch."""
         if i + 8 <= end and word_at(p, i) & _FIVE == _VIA_IS:
             at = i + 5
         else:
@@ -172,12 +172,12 @@ _head = Head()
 
 
 def message_size(data: bytes, start: int, end: int) -> int:
-    """As Head.read."""
+    """Return the size of the message at `start`, or 0 or an error code as in `Head.read`."""
     return _head.read(data, start, end)
 
 
 def measured(message: bytes, start: int) -> None:
-    """What message_size has just read is this whole message, which began at `start` there."""
+    """Cache the last `message_size` scan for `message`, which began at offset `start`."""
     _head.data = message
     if _head.branch > 0:
         _head.branch -= start
@@ -185,16 +185,16 @@ def measured(message: bytes, start: int) -> None:
 
 
 def head_of(message: bytes) -> Head:
-    """What is known of a whole message, until the next is looked at."""
+    """Return the header scan of a complete message; valid until the next scan."""
     if _head.data is not message:
         _head.read(message, 0, len(message))
     return _head
 
 
 def pair_of(message: bytes, with_kind: bool) -> Head:
-    """The same, but only what a request and its answers have in common.
+    """Scan only a message's branch and method; the result is valid until the next scan.
 
-    Without the kind of an answer, which is far behind, unless that is wanted.
+    The method of a response is in CSeq, further down, and is read only if `with_kind`.
     """
     _head.data = b""
     _head.pair(message, with_kind)
@@ -202,10 +202,10 @@ def pair_of(message: bytes, with_kind: bool) -> Head:
 
 
 def with_length(message: bytes) -> bytes:
-    """The message with a Content-Length, which a stream cannot do without (RFC 3261 §20.14).
+    """Add Content-Length if it is missing, because streams require it (RFC 3261 §20.14).
 
-    Whoever speaks UDP or WebSocket may leave it out. What only seems to end in one has got its
-    own from the parser.
+    UDP and WebSocket senders may omit it. If a body merely looks like that header, the parser has
+    already added a real one.
     """
     p = message
     end = len(message)
@@ -227,13 +227,13 @@ def with_length(message: bytes) -> bytes:
 
 
 def is_response(data: bytes) -> bool:
-    """Whether a message answers another: no method has a slash in it."""
+    """Return True if the message starts like "SIP/"; a method never contains a slash."""
     p = data
     return len(data) > 3 and p[3] == ord("/")
 
 
 def _after_name(p: bytes, i: int, end: int, name: bytes) -> int:
-    """The index after the colon if the line at i has this name, else -1."""
+    """Return the index after the colon if the line at `i` has this header name, else -1."""
     at = i + len(name)
     if at >= end or (p[at] != ord(":") and p[at] > 32) or not same_name(p, i, at, name):
         return -1
@@ -243,7 +243,7 @@ def _after_name(p: bytes, i: int, end: int, name: bytes) -> int:
 
 
 def _next_line(p: bytes, i: int, end: int) -> int:
-    """Where the next header begins: a line that begins with white space goes on with this one."""
+    """Return the offset of the next header, skipping continuation lines."""
     while True:
         i = find_byte(p, i, end, 10) + 1
         if i == 0:
@@ -266,7 +266,7 @@ def _number_at(p: bytes, i: int, end: int) -> int:
 
 
 def _branch_at(p: bytes, i: int, end: int) -> int:
-    """Where the branch of the first Via value in p[i:end] begins; 0 for none."""
+    """Return the offset of the branch of the first Via value in p[i:end], or 0 if none."""
     comma = find_byte(p, i, end, ord(","))
     if comma >= 0:
         end = comma
@@ -286,7 +286,7 @@ def _branch_at(p: bytes, i: int, end: int) -> int:
 
 
 def _kind(p: bytes, i: int, end: int) -> int:
-    """A for ACK, C for CANCEL, 1 for anything else."""
+    """Classify the method in p[i:end]: ord("A") for ACK, ord("C") for CANCEL, else 1."""
     while i < end and not (65 <= p[i] <= 90):
         i += 1
     if i + 2 < end and p[i] == ord("A") and p[i + 1] == ord("C"):

@@ -1,6 +1,6 @@
-"""PROXY protocol, versions 1 and 2: a balancer says whose connection it passes on.
+"""Parser for PROXY protocol v1 and v2, in which a load balancer reports the client address.
 
-Only sources that the configuration names are asked for it; from them nothing else is taken.
+The header is expected only from configured sources, and from those it is mandatory.
 """
 
 from __future__ import annotations
@@ -12,19 +12,19 @@ from proxy.sip.address import Address, address_from, address_of
 
 SIGNATURE: Final = b"\r\n\r\n\0\r\nQUIT\n"
 _FIRST: Final = b"PROXY "
-_LONGEST_LINE: Final = 107  # with its CRLF
-_MOST: Final = 4_096  # of version 2, with all its extras
+_LONGEST_LINE: Final = 107  # v1, including CRLF
+_MOST: Final = 4_096  # v2, including all extensions
 _HEAD: Final = struct.Struct("!12sBBH")
 
 
 class NoProxy(Exception):
-    """The sender is no balancer, or says nothing that can be read."""
+    """The PROXY protocol header is missing or malformed."""
 
 
 def read_header(data: bytes) -> tuple[int, Address | None] | None:
-    """How long the header is, and whom it names; None while it is not all there.
+    """Parse a PROXY header; return its length and the client address, or None if incomplete.
 
-    It names nobody where the balancer speaks for itself, as in its health checks.
+    The address is None if the load balancer connects on its own behalf, as in health checks.
     """
     if data[: len(SIGNATURE)] == SIGNATURE[: len(data)]:
         return _binary(data)

@@ -1,8 +1,8 @@
-"""Requests that came by a stream, kept until something is answered (R17).
+"""Internal retransmission of stream requests to a worker until it responds (R17).
 
-Over UDP a request survives the worker that had it because the phone sends it again. Over a stream
-no phone does, so it is repeated from here, at the same intervals (RFC 3261 §17.1.2.2): a worker
-cannot tell a stream from a careful phone.
+Over UDP, a request survives a worker crash because the phone retransmits it. Phones do not
+retransmit over a stream, so the streams process does it at the same intervals (RFC 3261 §17.1.2.2).
+To a worker this looks like an ordinary retransmission.
 """
 
 from __future__ import annotations
@@ -20,27 +20,30 @@ if not cython.compiled:
 
 FIRST_S: Final = 0.5
 LONGEST_S: Final = 4.0
-LAST_S: Final = 32.0  # by then its sender has given it up
-CANCEL: Final = ord("C")  # its kind
+LAST_S: Final = 32.0  # 64*T1: the sender has timed out by then
+CANCEL: Final = ord("C")  # the `Head.kind` of a CANCEL
 PLACES: Final = 4_096
-SPARE: Final = 65_536  # of what held requests, to be used again
+SPARE: Final = 65_536  # maximum size of the pool of reusable objects
 _LAST_S = LAST_S
 _MASK = PLACES - 1
 _ODD = 0x9E3779B97F4A7C15
 _64_BITS = 0xFFFFFFFFFFFFFFFF
-# Another one in each process: nobody who chooses branches knows where they come to lie.
+# Differs per process, so a sender cannot choose branches that collide in the hash table.
 _SECRET = hash(b"branches") & _64_BITS
 
 
 @cython.no_gc
 @cython.cclass
 class Held(Timed):
-    """One request; `way` is what it came by, `beside` the next that has come to the same place."""
+    """A stream request that awaits its first response.
+
+    `way` is the connection that it arrived on, and `beside` is the next entry in its hash chain.
+    """
 
     beside: Held | None
 
     def begin(self, repetition: Repetition, way: Any, head: Head, data: bytes, mark: int) -> None:
-        """What it is; arguments of `__init__` would cost more."""
+        """Initialise the object for a request; cheaper than passing arguments to `__init__`."""
         self.repetition = repetition
         self.way = way
         self.data = data
@@ -52,15 +55,15 @@ class Held(Timed):
         self.waited = 0.0
 
     def fire(self, timer: int, now: float) -> None:
-        """Time to say it again, unless it has been answered."""
+        """Retransmit the request when its timer fires, unless it has had a response."""
         self.repetition.repeat(self, now)
 
 
 class Repetition:
-    """Requests that wait for a sign; they take at most `most` bytes.
+    """The stream requests that await a response and are retransmitted to workers meanwhile.
 
-    `say` repeats one, and tells whether the way is still open; after `first_s` for the first time,
-    and never from LAST_S on.
+    They occupy at most `most` bytes. `say` retransmits a request and returns whether its connection
+    is still open. Retransmission starts after `first_s` and stops at `LAST_S`.
     """
 
     def __init__(
@@ -75,21 +78,21 @@ class Repetition:
         self.first = timers.queue(first_s)
         self.most = most
         self.say = say
-        self.places: list[Held | None] = [None] * PLACES  # chains, by the hash of their branches
+        self.places: list[Held | None] = [None] * PLACES  # hash chains, keyed by branch
         self.spare: list[Held] = []
         self.count = 0
-        self.cancels = 0  # of those; while there are none a branch alone tells a request
+        self.cancels = 0  # while there are none, the branch alone identifies a request
         self.waiting = 0
         self.repeated = 0
 
     def hold(self, way: Any, head: Head, data: bytes, now: float) -> None:
-        """Keep a request of which `head` tells, once, if there is room."""
+        """Store a request for retransmission, unless it is a duplicate or memory is full."""
         mark = mark_of(data, head.branch, head.branch_end)
         held = self.find(head, data, mark)
         if held is not None:
             if held.way is way:
                 return
-            self.release(held)  # its sender has come back by another
+            self.release(held)  # the sender has resent it on another connection
         if self.waiting + len(data) > self.most:
             return
         held = self.spare.pop() if self.spare else Held.__new__(Held)
@@ -102,13 +105,16 @@ class Repetition:
         self.first.start(now + self.first_s, held, 0)
 
     def answered(self, way: Any, head: Head, data: bytes) -> None:
-        """A response of which `head` tells goes back."""
+        """Stop retransmitting the request that this response matches."""
         held = self.find(head, data, mark_of(data, head.branch, head.branch_end))
         if held is not None and held.way is way:
             self.release(held)
 
     def find(self, head: Head, data: bytes, mark: int) -> Held | None:
-        """The request with this branch; a CANCEL has that of its INVITE."""
+        """Return the pending request with this branch and method kind, or None.
+
+        The kind is needed because a CANCEL has the same branch as its INVITE.
+        """
         size = head.branch_end - head.branch
         held = self.places[mark & _MASK]
         while held is not None:
@@ -123,7 +129,7 @@ class Repetition:
         return None
 
     def release(self, held: Held) -> None:
-        """It has been answered, or nobody waits for that any more."""
+        """Remove a request that has had a response or has been abandoned."""
         at = held.mark & _MASK
         other = self.places[at]
         if other is held:
@@ -140,7 +146,7 @@ class Repetition:
         held.way = held.beside = None
 
     def repeat(self, held: Held, now: float) -> None:
-        """Say it once more, if it still waits."""
+        """Retransmit a request if it is still pending; otherwise recycle its object."""
         if held.data:
             held.waited += held.interval
             if held.waited < _LAST_S and self.say(held.way, held.data):
@@ -153,7 +159,7 @@ class Repetition:
             self.spare.append(held)
 
     def has(self, way: Any) -> bool:
-        """Whether a request that came by this way waits."""
+        """Return True if a request from this connection awaits a response."""
         if self.count == 0:
             return False
         for held in self.places:
@@ -164,7 +170,7 @@ class Repetition:
         return False
 
     def end(self, way: Any) -> list[bytes]:
-        """Nothing more comes by this way: what waits there, in no order."""
+        """Remove and return the pending requests of a closing connection, unordered."""
         found: list[bytes] = []
         if self.count == 0:
             return found
@@ -179,7 +185,7 @@ class Repetition:
 
 
 def mark_of(p: bytes, start: int, end: int) -> int:
-    """A hash of p[start:end]."""
+    """Return a per-process keyed hash of the branch in p[start:end]."""
     mark = _SECRET ^ (end - start)
     while start + 8 <= end:
         mark = ((mark ^ word_at(p, start)) * _ODD) & _64_BITS

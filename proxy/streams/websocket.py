@@ -1,7 +1,7 @@
-"""WebSocket frames (RFC 6455 §5) on the server's side: SIP messages in and out (RFC 7118).
+"""Server-side WebSocket framing (RFC 6455 §5) for SIP messages (RFC 7118).
 
-A message may come in any number of frames, with pings and pongs between them. The handshake is
-made elsewhere; nothing here knows a socket.
+A message may be split into any number of frames, with pings and pongs in between. This module does
+no I/O and does not handle the handshake.
 """
 
 from __future__ import annotations
@@ -17,16 +17,16 @@ PING: Final = 9
 PONG: Final = 10
 _FIN = 128
 _MASKED = 128
-_CONTROL = 8  # bit of the codes that may stand between the frames of a message
+_CONTROL = 8  # opcode bit of control frames, which may interrupt a message
 MOST = DATAGRAM_BYTES
-NORMAL: Final = 1000  # why a connection is closed (RFC 6455 §7.4.1)
+NORMAL: Final = 1000  # close codes (RFC 6455 §7.4.1)
 GOING_AWAY: Final = 1001
 PROTOCOL_ERROR: Final = 1002
 TOO_BIG: Final = 1009
 
 
 def frame(code: int, payload: bytes) -> bytes:
-    """One whole message, as a server sends it: unmasked."""
+    """Build a single unmasked server frame with this opcode and payload."""
     size = len(payload)
     if size < 126:
         return bytes((_FIN | code, size)) + payload
@@ -36,7 +36,7 @@ def frame(code: int, payload: bytes) -> bytes:
 
 
 def kind_of(message: bytes) -> int:
-    """TEXT for what is UTF-8, as browsers' scripts like it best."""
+    """Return TEXT if the message is valid UTF-8, which browser scripts prefer, else BINARY."""
     if not message.isascii():
         try:
             message.decode()
@@ -46,9 +46,9 @@ def kind_of(message: bytes) -> int:
 
 
 def unmasked(payload: bytes, mask: bytes) -> bytes:
-    """What a client sent (§5.3)."""
+    """Unmask the payload of a client frame (RFC 6455 §5.3)."""
     made = bytearray(payload)
-    room = made  # compiled, a pointer to its first byte
+    room = made  # a C pointer to the buffer when compiled
     key = mask
     for i in range(len(payload)):
         room[i] ^= key[i & 3]
@@ -56,22 +56,22 @@ def unmasked(payload: bytes, mask: bytes) -> bytes:
 
 
 class FrameReader:
-    """The frames of one client.
+    """An incremental parser of the WebSocket frames from one client.
 
-    `feed` returns (code, payload) of whole messages and control frames. After a `fault`, which is
-    the code to close with, nothing more is read.
+    `feed` returns (opcode, payload) for complete messages and control frames. Once `fault` holds a
+    close code, nothing more is read.
     """
 
     def __init__(self) -> None:
         self.rest = bytearray()
-        self.needed = 2  # bytes from which on it is worth looking again
-        self.code = 0  # of the message whose frames are coming
+        self.needed = 2  # buffered bytes needed before parsing again
+        self.code = 0  # opcode of the fragmented message in progress
         self.pieces: list[bytes] = []
-        self.size = 0  # of these
+        self.size = 0  # total size of the fragments
         self.fault = 0
 
     def feed(self, data: bytes) -> list[tuple[int, bytes]]:
-        """What has become whole with `data`."""
+        """Add received bytes; return (opcode, payload) per complete message or control frame."""
         found: list[tuple[int, bytes]] = []
         if self.rest:
             self.rest += data
@@ -90,7 +90,7 @@ class FrameReader:
         return found
 
     def take(self, data: bytes, i: int, end: int, found: list[tuple[int, bytes]]) -> int:
-        """The frame at i; how long it is, 0 when it is not all there."""
+        """Parse the frame at index `i` and return its size, or 0 if it is incomplete or invalid."""
         p = data
         left = end - i
         self.needed = 2
@@ -102,7 +102,7 @@ class FrameReader:
             head = 8
         elif size == 127:
             head = 14
-        # reserved bits belong to extensions, and none was agreed upon (§5.2); clients mask (§5.1)
+        # Reserved bits need an extension, and none was negotiated (§5.2). Clients must mask (§5.1).
         if p[i] & 0x70 or not p[i + 1] & _MASKED:
             return self.fail(PROTOCOL_ERROR)
         if left < head:
@@ -124,7 +124,7 @@ class FrameReader:
         return head + size
 
     def accept(self, code: int, last: bool, payload: bytes, found: list[tuple[int, bytes]]) -> None:
-        """One frame: a control frame, or (a part of) a message."""
+        """Process a control frame or a message fragment, adding complete results to `found`."""
         if code & _CONTROL:
             if (
                 not last
@@ -155,11 +155,11 @@ class FrameReader:
             self.pieces = []
 
     def fail(self, why: int) -> int:
-        """Nothing that follows means anything."""
+        """Stop reading and record the close code to send; return 0."""
         self.fault = why
         return 0
 
     @property
     def unfinished(self) -> int:
-        """How many bytes wait for the rest of their message."""
+        """The number of buffered bytes of an incomplete frame or message."""
         return len(self.rest) + self.size

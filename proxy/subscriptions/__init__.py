@@ -1,1 +1,1 @@
-"""Who watches whose calls, and what a lamp shows (RFC 6665, RFC 4235)."""
+"""BLF and presence subscriptions and their notifications (RFC 6665, RFC 4235)."""

@@ -1,7 +1,8 @@
-"""What lamps and softphones show of a user: the documents of RFC 4235 and RFC 3863.
+"""NOTIFY bodies for BLF and presence: dialog-info (RFC 4235) and PIDF (RFC 3863).
 
-Telephones differ in what they make of several dialogs, of an empty document and of a call that
-rings elsewhere. So there is always one dialog, and whoever calls is busy from the first ring.
+Phones differ in how they handle several dialogs, an empty document and a call that rings elsewhere.
+A document therefore always has exactly one dialog, and a caller is shown as busy from the first
+ring.
 """
 
 from __future__ import annotations
@@ -31,15 +32,15 @@ CALLING: Final = (
 
 
 def document(watched: bytes, version: int, dialog: str) -> bytes:
-    """The whole state of a user, as `application/dialog-info+xml`."""
+    """Return a user's full dialog state as an `application/dialog-info+xml` body."""
     return DOCUMENT.format(version, attribute(watched), dialog).encode()
 
 
 def dialog_of(part: Part | None, user: bytes, shows_callers: bool = False) -> str:
-    """The one dialog in it; None: there is none.
+    """Return the `<dialog>` element for a user's call, or a terminated one if `part` is None.
 
-    A caller's has no remote tag: else an answer would change what looks the same. Who is at the
-    other side, and by which names the call could be taken, is told only where that is wanted.
+    A caller's dialog has no remote tag, so that the answer does not change the document. The remote
+    party and the identifiers needed for call pickup are included only with `shows_callers`.
     """
     if part is None:
         return DARK
@@ -64,23 +65,24 @@ def dialog_of(part: Part | None, user: bytes, shows_callers: bool = False) -> st
 
 
 def presence_document(watched: bytes, state: str) -> bytes:
-    """The same as `application/pidf+xml`, with what RFC 4480 adds."""
+    """Return a user's presence as an `application/pidf+xml` body with RPID (RFC 4480)."""
     return PIDF.format(attribute(watched), state).encode()
 
 
 def presence_of(phones: list[Target], calls: list[Part]) -> str:
-    """Whether somebody is there, away, or on the phone, which he is once he has answered."""
+    """Return the PIDF content for a user: open, closed, or on the phone once answered."""
     if any(not part.rings for part in calls):
         return TUPLE.format("open", "<note>On the phone</note>") + CALLING
-    is_there = any(phone.q >= 0 for phone in phones)  # below: it answers no pings
+    # a negative q means that it fails its NAT pings
+    is_there = any(phone.q >= 0 for phone in phones)
     return TUPLE.format("open" if is_there else "closed", "")
 
 
 def party(uri: bytes) -> str:
-    """One side of a call; some telephones show nothing but the display name."""
+    """Return a party's identity and target elements; some phones show only the display name."""
     try:
         user = parse_uri(uri).user
-    except BadMessage:  # cut off, perhaps
+    except BadMessage:  # possibly truncated
         user = b""
     return (
         f"<identity display={attribute(user)}>{escape(text(uri))}</identity>"
@@ -89,11 +91,11 @@ def party(uri: bytes) -> str:
 
 
 def attribute(value: bytes) -> str:
-    """A value in quotes."""
+    """Return a value as a quoted XML attribute."""
     return quoteattr(text(value))
 
 
 def text(value: bytes) -> str:
-    """Bytes of a message as XML can hold them."""
+    """Decode bytes from a SIP message for XML, dropping unprintable characters."""
     found = value.decode("utf-8", "replace")
     return found if found.isprintable() else "".join(filter(str.isprintable, found))

@@ -1,4 +1,4 @@
-"""One NOTIFY: what the notifier wants a worker to send (RFC 6665 §4.2.2)."""
+"""A NOTIFY that the notifier process asks a worker to send (RFC 6665 §4.2.2)."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ DOCUMENTS: Final = {DIALOG: b"application/dialog-info+xml", PRESENCE: b"applicat
 
 
 class Notice(NamedTuple):
-    """A state for one watcher. `number` is the CSeq; `left` the seconds left, 0 when it is over."""
+    """One NOTIFY for one watcher, with its CSeq, remaining expiry (0 = terminated) and body."""
 
     aor: bytes
     watcher: Binding
@@ -32,25 +32,25 @@ class Notice(NamedTuple):
     body: bytes
 
     def encode(self) -> bytes:
-        """As it travels to the worker."""
+        """Serialize the notification for a worker's inbox."""
         told = (self.aor, encode([self.watcher]), b"%d" % self.number, b"%d" % self.left, self.body)
         return listed([(b"", each) for each in told])
 
     @classmethod
     def decode(cls, data: bytes) -> Notice:
-        """What `encode` has made."""
+        """Parse a notification serialized by `encode`."""
         aor, watcher, number, left, body = [value for _, value in pairs(data)]
         return cls(aor, decode(watcher)[0], int(number), int(left), body)
 
     def way(self, reached: bytes) -> Way:
-        """How it gets there, if the watcher is `reached` elsewhere than at its contact."""
+        """Return the routing to the watcher; `reached` is its real address if behind a NAT."""
         watcher = self.watcher
         side = Leg(contact=watcher.contact, routes=watcher.path, socket=watcher.socket)
         side.reached = reached
         return way_to(side)
 
     def request(self, way: Way, method: str, via: bytes, here: bytes) -> bytes:
-        """The datagram."""
+        """Build the NOTIFY request as a datagram."""
         watcher, told = self.watcher, defaultdict(bytes, self.watcher.later)
         state = b"active;expires=%d" % self.left if self.left else b"terminated;reason=timeout"
         lines = (

@@ -1,9 +1,9 @@
-"""Who is told what, and when: lamps show the dialog table (RFC 6665, RFC 4235, RFC 3856).
+"""Scheduling of BLF and presence NOTIFYs from the dialog table (RFC 6665, 4235, 3856).
 
-Every notification is made anew from the calls that there are. It is remembered what each watcher
-was told last, but only to spare it the same again; who forgets that, or doubts that it has arrived,
-tells it once more. The CSeq, which is the version of the document as well, counts tenths of a
-second since the subscription began, so it rises whichever process or node sends the next one.
+Every notification is built from the current calls. The last state sent to each watcher is cached
+only to avoid duplicates; if the cache is lost or delivery is in doubt, the state is sent again. The
+CSeq, which is also the document version, counts tenths of a second since the subscription began, so
+it increases whichever process or node sends the next NOTIFY.
 """
 
 from __future__ import annotations
@@ -30,42 +30,49 @@ from proxy.subscriptions.subscriptions import (
 )
 from proxy.subscriptions.user_calls import UserCalls
 
-PAUSE_S: Final = 1.0  # between two notifications to a watcher
-ROUND_S: Final = 60.0  # in which everybody is looked at
-AT_ONCE: Final = 2_000  # users in a turn
-UNSURE_S: Final = 64.0  # one waits for the last one's answer, and is repeated for as long again
-AGAIN_S: Final = 0.1  # where a worker's inbox was full
-ASKED: Final = 200  # calls in a turn
+PAUSE_S: Final = 1.0  # minimum interval between NOTIFYs to one watcher
+ROUND_S: Final = 60.0  # every watched user is checked at least this often
+AT_ONCE: Final = 2_000  # users checked per tick
+UNSURE_S: Final = 64.0  # a NOTIFY may wait 32 s for its predecessor, then be retransmitted for 32 s
+AGAIN_S: Final = 0.1  # retry delay when a worker's inbox is full
+ASKED: Final = 200  # calls probed per tick
 
 
 class Told(NamedTuple):
-    """What a watcher was told last."""
+    """The state last sent to a watcher."""
 
     at: float
-    cseq: int  # of the SUBSCRIBE that this answers
+    cseq: int  # CSeq of the SUBSCRIBE that it refers to
     is_over: bool
-    shown: str | None  # None: it may not have arrived
+    shown: str | None  # the state sent; None if delivery is in doubt
 
     def says(self, wanted: Told) -> bool:
-        """Whether nothing in `wanted` is news. Nobody hears of calls after the end."""
+        """Return True if `wanted` needs no new NOTIFY.
+
+        After termination the state is irrelevant.
+        """
         return self[1:3] == wanted[1:3] and (self.is_over or self.shown == wanted.shown)
 
 
 class Watched:
-    """A user whom somebody watches: what was found at the last look."""
+    """Cached state of a watched user, as of the last check."""
 
     def __init__(self) -> None:
-        self.told: dict[bytes, Told] = {}  # by the names of subscriptions
-        self.phones: frozenset[bytes] = frozenset()  # as they are known in calls
-        self.watchers: list[bytes | None] = []  # their accounts; None: an older version took it
+        self.told: dict[bytes, Told] = {}  # by subscription ID
+        self.phones: frozenset[bytes] = frozenset()  # the user's phones, as identified in calls
+        # the watchers' accounts; None if stored by an older version
+        self.watchers: list[bytes | None] = []
 
 
 class Notifier:
-    """The watched users of one node.
+    """Decides which NOTIFYs to send for the watched users of one node.
 
-    `acts` says whether this node tells a watcher (R13), `send` lets a worker do so, `ask` lets one
-    find out whether a call is still up, and `horizon` says what of a record is too old to be kept.
-    With `shows_callers` lamps also tell who is at the other side.
+    Args:
+        acts: Returns True if this node is responsible for a watcher (R13).
+        send: Passes a NOTIFY to a worker.
+        ask: Asks a worker to check whether a call is still up.
+        horizon: Returns the expiry cutoffs for subscription records.
+        shows_callers: Whether BLF notifications include the remote party.
     """
 
     def __init__(
@@ -86,45 +93,49 @@ class Notifier:
         self._horizon = horizon
         self._shows_callers = shows_callers
         self._watched: dict[bytes, Watched] = {}
-        self._users: dict[bytes, bytes] = {}  # by their telephones
-        self._lamps: Counter[bytes | None] = Counter()  # of each watcher
+        self._users: dict[bytes, bytes] = {}  # AoR by phone ID
+        self._lamps: Counter[bytes | None] = Counter()  # number of subscriptions per watcher
         self._due: list[tuple[float, bytes]] = []
         self._due_at: dict[bytes, float] = {}
-        self._unsure: list[bytes] = []  # calls that may be over
+        self._unsure: list[bytes] = []  # calls that may have ended
 
     def found(self, aor: bytes, now: float, wall: int) -> None:
-        """Somebody watches this user, as has been read anew.
+        """Schedule a check of a watched user found by a full scan of the subscriptions.
 
-        Who has not subscribed just now was told something before, and has time.
+        Unless a subscription is recent, the watchers were notified before, so checks are spread
+        over `ROUND_S`.
         """
         is_new = any(each.modified >= wall - UNSURE_S for each in self._subscriptions.of(aor))
         spread = 0 if is_new or aor in self._watched else crc32(aor) % 1_000 / 1_000
         self.subscribed(aor, now + spread * ROUND_S)
 
     def subscribed(self, aor: bytes, now: float) -> None:
-        """The watchers of a user have changed."""
+        """Schedule a check of a user whose subscriptions have changed."""
         self._watched.setdefault(aor, Watched())
         self._look_at(aor, now)
 
     def registered(self, aor: bytes, now: float, wall: int) -> None:
-        """A user has registered: perhaps another telephone than before, or none any more."""
+        """Schedule a check of a watched user if a registration has changed the user's phones."""
         watched = self._watched.get(aor)
         if watched is not None and watched.phones != self.calls.places(aor, wall).keys():
             self._look_at(aor, now)
 
     def called(self, parties: Iterable[bytes], now: float) -> None:
-        """Calls of these parties have changed."""
+        """Schedule a check of the watched users among the parties of changed calls."""
         for party in parties:
             aor = self._users.get(party, party)
             if aor in self._watched:
                 self._look_at(aor, now)
 
     def greedy(self) -> list[bytes]:
-        """Who has as many lamps as anybody may have."""
+        """Return the watchers that have reached the limit of subscriptions."""
         return [who for who, lamps in self._lamps.items() if who and lamps >= bounds.WATCHED]
 
     def doubt(self, now: float, everything: bool) -> None:
-        """What was told last may not have arrived: tell it again, and all else in time."""
+        """Resend recent NOTIFYs, because they may have been lost.
+
+        With `everything`, all other states are also resent at their next regular check.
+        """
         for aor, watched in self._watched.items():
             is_recent = any(told.at >= now - UNSURE_S for told in watched.told.values())
             if is_recent:
@@ -134,7 +145,7 @@ class Notifier:
                     watched.told[name] = told._replace(shown=None)
 
     def question(self) -> None:
-        """Nobody may have been there to hear how watched calls ended: have their sides asked."""
+        """Queue a probe of every watched call, because its end may have been missed."""
         watched = (
             key
             for key, parties in self.calls.live()
@@ -143,7 +154,7 @@ class Notifier:
         self._unsure = list(watched)
 
     def tick(self, now: float, wall_ms: int) -> None:
-        """See to everybody whose turn it is."""
+        """Send the queued call probes and check the users that are due."""
         for _ in range(min(ASKED, len(self._unsure))):
             if not self._ask(self._unsure[-1]):
                 break
@@ -162,7 +173,7 @@ class Notifier:
             heapq.heappush(self._due, (at, aor))
 
     def _look(self, aor: bytes, now: float, wall_ms: int) -> None:
-        """Tell the watchers of a user what they do not know."""
+        """Send a NOTIFY to each of a user's watchers whose state is out of date."""
         wall = wall_ms // 1_000
         watchers = self._subscriptions.of(aor)
         places = self.calls.places(aor, wall) if watchers else {}
@@ -197,13 +208,13 @@ class Notifier:
     def _learn(
         self, aor: bytes, watchers: list[Binding], phones: frozenset[bytes], wall: int
     ) -> dict[bytes, Told]:
-        """Note who watches a user, and the user's telephones; what the watchers were told."""
+        """Update the indexes of a user's watchers and phones; return the states last sent."""
         old, new = self._watched.pop(aor, None) or Watched(), Watched()
         new.phones = phones
         new.watchers = [each.later.get(ACCOUNT) for each in watchers if each.is_live(wall)]
         if phones != old.phones:
             for phone in old.phones - phones:
-                if self._users.get(phone) == aor:  # and not of who sits at it by now
+                if self._users.get(phone) == aor:  # unless the phone now belongs to another user
                     del self._users[phone]
             self._users.update(dict.fromkeys(phones, aor))
         if new.watchers != old.watchers:
@@ -219,7 +230,7 @@ class Notifier:
     def _states(
         self, aor: bytes, places: dict[bytes, Target], with_presence: bool
     ) -> dict[bytes, str]:
-        """What there is to say of a user, by event package."""
+        """Return a user's current state for each event package."""
         calls = self.calls.of(aor, places)
         first = calls[0] if calls else None
         return {
@@ -228,7 +239,9 @@ class Notifier:
         }
 
     def _tell(self, aor: bytes, watcher: Binding, shown: str, wall_ms: int) -> bool:
-        """Let a worker tell one watcher, if that is for this node to do."""
+        """Pass a NOTIFY to a worker if this node is responsible; return False if it must be
+        retried.
+        """
         if not self._acts(watcher):
             return True
         number = max(wall_ms // 100 - 10 * watcher.methods, 0) + 1

@@ -1,14 +1,15 @@
-"""The table of subscriptions: who watches a user's calls (RFC 6665).
+"""The shared table of BLF and presence subscriptions (RFC 6665).
 
-The key is the address-of-record that is watched, and its watchers are one record (R8). When a
-hundred are in it, the next ones have a record of their own, with a number behind the address. Each
-watcher is stored as a registered contact is (proxy/registrar/layout.py), so it is merged between
-nodes and expires as those do. One that ends is given an end in the past. Its fields mean:
+The key is the watched address of record, and its watchers form one record (R8). Beyond a hundred
+watchers, further records are used, with a number appended to the key. Each subscription is stored
+as a `Binding`, so it is replicated and expires like a registration. A terminated subscription gets
+an expiry time in the past. The fields are used as follows:
 
-    contact, received, path, socket   the way to the watcher; Call-ID, CSeq: of its last SUBSCRIBE
-    instance                          Call-ID and tag of the watcher, which name the subscription
-    methods                           the second when it began
-    silent                            its telephone is told nothing any more
+- contact, received, path, socket: the route to the watcher.
+- Call-ID, CSeq: those of its last SUBSCRIBE.
+- instance: the watcher's Call-ID and tag, which identify the subscription.
+- methods: the Unix time at which the subscription began.
+- `Binding.silent`: no more NOTIFYs are sent.
 """
 
 from __future__ import annotations
@@ -25,50 +26,51 @@ from proxy.registrar.record import binding_count, live_count
 from proxy.shm.table import Table
 from proxy.versions.hlc import HybridClock
 
-# Later fields.
-EVENT: Final = b"event"  # the header as the watcher wrote it, for an `id` in it
-TAG: Final = b"tag"  # ours
+# Extension fields.
+EVENT: Final = b"event"  # the Event header as received, including any `id` parameter
+TAG: Final = b"tag"  # our To tag
 WATCHED: Final = b"watched"  # the URI in To
 WATCHER: Final = b"watcher"  # the URI in From
-ACCOUNT: Final = b"account"  # whom that means, as an address-of-record
+ACCOUNT: Final = b"account"  # the watcher's address of record
 
-# The event packages: lamps, and whether somebody is there (RFC 3856).
+# The supported event packages: BLF (RFC 4235) and presence (RFC 3856).
 DIALOG: Final = b"dialog"
 PRESENCE: Final = b"presence"
 
 ATTEMPTS: Final = 64
-NUMBERS: Final = (b"", *(b"\0%d" % number for number in range(1, 12)))  # of a user's records
-RECORD_BYTES: Final = 60_000  # a page of the table has little more
+# key suffixes of a user's records
+NUMBERS: Final = (b"", *(b"\0%d" % number for number in range(1, 12)))
+RECORD_BYTES: Final = 60_000  # slightly less than a table page can hold
 
 
 def name_of(call_id: bytes, tag: bytes) -> bytes:
-    """What tells a subscription from others of the same user."""
+    """Return the ID that distinguishes a subscription from others to the same user."""
     return call_id + b" " + tag
 
 
 def package_of(watcher: Binding) -> bytes:
-    """What a watcher wants to know: DIALOG or PRESENCE."""
+    """Return a subscription's event package: `DIALOG` or `PRESENCE`."""
     event = watcher.later.get(EVENT, DIALOG)
     return PRESENCE if event != DIALOG and event_in(event) == PRESENCE else DIALOG
 
 
 def event_in(header: bytes) -> bytes:
-    """The event package that an Event header names."""
+    """Return the event package in an Event header value."""
     return header.partition(b";")[0].strip().lower()
 
 
 def keys_of(aor: bytes) -> list[bytes]:
-    """Where the watchers of a user may be."""
+    """Return all table keys under which a user's subscriptions may be stored."""
     return [aor + number for number in NUMBERS]
 
 
 def watched_in(key: bytes) -> bytes:
-    """Whose watchers are in a record."""
+    """Return the watched AoR for a subscription table key."""
     return key.partition(b"\0")[0]
 
 
 def watchers_in(payload: bytes | None) -> list[Binding]:
-    """The watchers in a record; what nobody can read is overwritten."""
+    """Decode the subscriptions in a record; a corrupt record counts as empty."""
     try:
         return [] if payload is None else decode(payload)
     except CorruptRecord:
@@ -76,24 +78,25 @@ def watchers_in(payload: bytes | None) -> list[Binding]:
 
 
 def holds(payload: bytes | None, name: bytes) -> bool:
-    """Whether a subscription is in a record; to read all watchers takes long."""
+    """Return True if a record contains a subscription, avoiding a full decode if possible."""
     if payload is None or name not in payload:
         return False
     return any(watcher.instance == name for watcher in watchers_in(payload))
 
 
 class Subscriptions:
-    """The table as one process uses it."""
+    """One process's interface to the shared subscription table."""
 
     def __init__(self, table: Table, clock: HybridClock, node: int = 1, tag: bytes = b"") -> None:
         self.table = table
         self.clock = clock
         self.node = node
-        self.tag = tag  # which node tells the watchers (R13)
-        self.greedy: frozenset[bytes] = frozenset()  # who watches WATCHED users already
+        self.tag = tag  # sharing tag; its active node sends the NOTIFYs (R13)
+        # watchers that have reached the subscription limit
+        self.greedy: frozenset[bytes] = frozenset()
 
     def of(self, aor: bytes) -> list[Binding]:
-        """The watchers of a user, with those whose time is over."""
+        """Return all subscriptions to a user, including expired ones."""
         found: list[Binding] = []
         for key in keys_of(aor):
             payload = self.table.read(key)
@@ -102,26 +105,26 @@ class Subscriptions:
         return found
 
     def find(self, aor: bytes, name: bytes) -> Binding | None:
-        """One subscription, which may have ended a moment ago."""
+        """Return the subscription with this ID, even if it has just expired, or None."""
         return next((each for each in self._naming(aor, name) if each.instance == name), None)
 
     def of_phone(self, aor: bytes, contact: bytes) -> list[Binding]:
-        """Those of a telephone that says this Contact."""
+        """Return the subscriptions to a user that have this Contact."""
         return [each for each in self._naming(aor, contact) if each.contact == contact]
 
     def _naming(self, aor: bytes, text: bytes) -> Iterator[Binding]:
-        """The watchers in those records in which a text occurs: reading all takes long."""
+        """Yield the subscriptions of the records that contain `text`, to avoid decoding all."""
         for key in keys_of(aor):
             payload = self.table.read(key)
             if payload is not None and text in payload:
                 yield from watchers_in(payload)
 
     def put(self, aor: bytes, watcher: Binding, now_ms: int) -> bool:
-        """Add a watcher, or take its new state; False when too many watch already.
+        """Add or update a subscription; return False if the user has too many watchers.
 
-        TableFull and LockTimeout leave all as it was.
+        `TableFull` and `LockTimeout` leave the table unchanged.
         """
-        watcher.reg_id = 1  # it goes by its instance, not by its contact
+        watcher.reg_id = 1  # identify it by its instance field, not by its contact
         watcher.origin, watcher.tag, watcher.modified = self.node, self.tag, now_ms // 1_000
         for _ in range(ATTEMPTS):
             place = self._place_for(aor, watcher, now_ms // 1_000)
@@ -138,7 +141,7 @@ class Subscriptions:
     def _place_for(
         self, aor: bytes, watcher: Binding, now: int
     ) -> tuple[bytes, bytes | None, int] | None:
-        """The record that a watcher is in, or the first with room, as it is now."""
+        """Return (key, payload, stamp) of the record for a subscription, or None if full."""
         found, watching = None, 0
         size = RECORD_BYTES - len(encode([watcher]))
         for key in keys_of(aor):
@@ -153,14 +156,14 @@ class Subscriptions:
         return found if watching < WATCHERS else None
 
     def forget(self, aor: bytes, name: bytes, now_ms: int) -> None:
-        """A subscription has ended, and its telephone is not told: it does not know of it."""
+        """Terminate a subscription without a NOTIFY, because the watcher no longer knows it."""
         watcher = self.find(aor, name)
         if watcher is not None:
             watcher.expires, watcher.silent = now_ms // 1_000, True
             self.put(aor, watcher, now_ms)
 
     def expire(self, aor: bytes, horizon: ExpiryHorizon) -> None:
-        """Remove what is too old to be kept."""
+        """Remove a user's expired subscriptions."""
         for key in keys_of(aor):
             if self.table.read(key) is not None:
                 expire(self.table, key, horizon)

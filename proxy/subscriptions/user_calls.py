@@ -1,11 +1,11 @@
-"""The calls of a user, found in the dialog table.
+"""Index from users and their phones to their calls in the dialog table.
 
-Who follows the changes of that table knows the parties of each call: those named in From and To,
-the account of who withholds his name, and the telephones, for a call may ring somebody whom neither
-names. Nothing else is kept; what a call is like is read when it is asked for.
+The parties of a call are the users in From and To, the account of an anonymous caller, and the
+phones involved, because a call may ring a user whom neither header names. Only this index is kept;
+call state is read from the table on demand.
 
-A telephone is known by its contact and the host where it is reached: two customers may have given
-theirs the same private address.
+A phone is identified by its contact and the host at which it is reached, because two customers may
+use the same private address.
 """
 
 from __future__ import annotations
@@ -32,20 +32,20 @@ CALLEE: Final = (at.LEG_CONTACT, at.LEG_REACHED, at.LEG_ROUTES, at.LEG_DESTINATI
 
 
 def place_of(uri: bytes) -> bytes:
-    """A contact as it is the same in REGISTER and in calls: without scheme, parameters and 5060."""
+    """Normalize a contact URI for comparison by removing the scheme, parameters and :5060."""
     return uri.partition(b":")[2].partition(b";")[0].removesuffix(b":5060").lower()
 
 
 def telephone_of(phone: Target) -> bytes:
-    """How a registered telephone is known."""
+    """Return the phone ID of a registered contact: its normalized URI and real host."""
     place = place_of(phone.uri)
     return place + b" " + host_in(phone.received or first_of(phone.path) or place)
 
 
 def telephones(contact: bytes, reached: bytes, routes: bytes, seen: bytes) -> set[bytes]:
-    """What a side of a call whose messages come from the address `seen` may be known as.
+    """Return the possible phone IDs of a call party whose messages come from address `seen`.
 
-    Who is not `reached` at its contact can only be one.
+    If its real address `reached` is known, there is exactly one.
     """
     place = place_of(contact)
     if reached:
@@ -54,7 +54,7 @@ def telephones(contact: bytes, reached: bytes, routes: bytes, seen: bytes) -> se
 
 
 def host_in(place: bytes) -> bytes:
-    """The host of an address, or of a URI without its scheme."""
+    """Return the host of an address or of a URI without a scheme."""
     host = place.rpartition(b"@")[2].partition(b";")[0]
     if host.startswith(b"["):
         return host[1:].partition(b"]")[0]
@@ -62,39 +62,39 @@ def host_in(place: bytes) -> bytes:
 
 
 def first_of(routes: bytes) -> bytes:
-    """The first of some Route values, as a place."""
+    """Return the normalized URI of the first Route value."""
     return place_of(routes.partition(b">")[0])
 
 
 class Part(NamedTuple):
-    """A user's part in a call: that of one callee, or of the caller."""
+    """A user's role in a call: the callee of `leg`, or the caller if `leg` is None."""
 
     call: DialogRecord
     leg: Leg | None
 
     @property
     def rings(self) -> bool:
-        """Whether it rings at this user."""
+        """True if the call is ringing at this user."""
         return self.leg is not None and not self.leg.is_confirmed
 
 
 class UserCalls:
-    """Who is in which call; `read` each call when it has changed."""
+    """Index of live calls by party. Call `read` whenever a dialog record changes."""
 
     def __init__(self, calls: Table, phones: Table, domains: Domains) -> None:
         self._table = calls
         self._phones = phones
         self._domains = domains
-        self._parties: dict[bytes, frozenset[bytes]] = {}  # of each live call
-        self._calls: defaultdict[bytes, set[bytes]] = defaultdict(set)  # of each party
+        self._parties: dict[bytes, frozenset[bytes]] = {}  # parties by call key
+        self._calls: defaultdict[bytes, set[bytes]] = defaultdict(set)  # call keys by party
 
     def clear(self) -> None:
-        """Begin anew."""
+        """Empty the index."""
         self._parties.clear()
         self._calls.clear()
 
     def read(self, key: bytes, payload: bytes | None) -> frozenset[bytes]:
-        """A call as it is now; whom its change concerns."""
+        """Update the index from a call's current record and return the affected parties."""
         is_known = payload is not None and is_sound(payload)
         now = frozenset(self._parties_of(payload)) if is_known and payload else NOBODY
         lives = is_known and payload is not None and payload[at.AT_STATE] != DialogState.DELETED
@@ -110,15 +110,15 @@ class UserCalls:
         return before | now
 
     def live(self) -> Iterator[tuple[bytes, frozenset[bytes]]]:
-        """The key of each call, and its parties."""
+        """Yield the key and the parties of each live call."""
         yield from self._parties.items()
 
     def places(self, aor: bytes, now: int) -> dict[bytes, Target]:
-        """The telephones of a user, each as it is known in calls."""
+        """Return a user's registered contacts by phone ID."""
         return {telephone_of(phone): phone for phone in lookup(self._phones, aor, "", now)}
 
     def of(self, aor: bytes, places: dict[bytes, Target]) -> list[Part]:
-        """The calls of a user with these telephones: what rings first, then by age."""
+        """Return the calls of a user with the phones `places`: ringing first, then oldest first."""
         keys = set().union(*(self._calls.get(party, ()) for party in (aor, *places)))
         found: list[Part] = []
         for key in keys:
@@ -139,11 +139,11 @@ class UserCalls:
     def _aor(self, uri: bytes) -> bytes:
         try:
             return self._domains.aor(parse_uri(uri))
-        except BadMessage:  # nothing, of a call that is buried
+        except BadMessage:  # a tombstone has empty URIs
             return b""
 
     def _parts(self, call: DialogRecord, aor: bytes, places: dict[bytes, Target]) -> Iterator[Part]:
-        """What a user has to do with a call: he makes it, or is one of those who are called."""
+        """Yield a user's roles in a call, as the caller or as one of the callees."""
         if call.state == DialogState.DELETED:
             return
         caller = call.caller
@@ -163,9 +163,10 @@ class UserCalls:
 
 
 def is_at(leg: Leg, places: dict[bytes, Target]) -> bool:
-    """Whether who answers for a user is one of its telephones, and no voicemail or other number.
+    """Return True if a leg goes to one of the user's phones rather than, say, voicemail.
 
-    Where none is registered, the number may be one of a group, or the telephone has lost its way.
+    If the user has no registered phone, any registered callee counts: the number may belong to a
+    group, or the registration may have been lost.
     """
     if not places:
         return not leg.flags & at.LEG_ELSEWHERE

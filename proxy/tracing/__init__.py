@@ -1,1 +1,1 @@
-"""Copies of messages for Homer and sngrep: who wants which, and how they are packed."""
+"""SIP tracing for Homer and sngrep: message selection and HEP encoding."""

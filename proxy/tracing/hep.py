@@ -1,7 +1,7 @@
-"""HEP 3, in which Homer, sngrep and opensips-cli want copies of messages.
+"""HEP 3 encoding of traced SIP messages for Homer, sngrep and opensips-cli.
 
-A packet is "HEP3", its length, and chunks: a vendor, what it is, its length with these six bytes,
-and its value. All numbers are big-endian.
+A packet consists of "HEP3", its length, and chunks. A chunk has a vendor ID, a type, its length
+including this six-byte header, and a value. All numbers are big-endian.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from typing import Final
 from proxy.limits.bounds import CALL_ID_BYTES
 from proxy.sip.scanner import find_call_id
 
-MOST_BYTES: Final = 65_507  # of a packet, as of any datagram
+MOST_BYTES: Final = 65_507  # maximum UDP payload
 _MAGIC: Final = b"HEP3"
 _HEAD: Final = struct.Struct(">HHH")
 _LENGTH: Final = struct.Struct(">H")
@@ -24,7 +24,7 @@ def _head(kind: int, size: int) -> bytes:
     return _HEAD.pack(0, kind, _HEAD.size + size)
 
 
-_V6: Final = 10  # how a sockaddr begins
+_V6: Final = 10  # AF_INET6, the first byte of the sockaddr
 _IPV4: Final = _head(1, 1) + b"\x02"
 _IPV6: Final = _head(1, 1) + b"\x0a"
 _UDP: Final = _head(2, 1) + b"\x11"
@@ -38,15 +38,16 @@ _NODE: Final = _head(12, 4)
 _PAYLOAD: Final = 15
 _CORRELATION: Final = 17
 
-# In small letters, with a line end before the first line.
+# Applied to the lower-cased message, with a newline before its first line.
 _LOGIN: Final = re.compile(
     rb"(\n[ \t]*(?:proxy-)?auth(?:orization|entication-info)[ \t]*:)[^\n]*(?:\n[ \t][^\n]*)*"
 )
-_TOKEN: Final = re.compile(rb"(;pn-(?:prid|tok)=)[^;>\s]+", re.IGNORECASE)  # of a push
+# push notification token
+_TOKEN: Final = re.compile(rb"(;pn-(?:prid|tok)=)[^;>\s]+", re.IGNORECASE)
 
 
 def without_logins(data: bytes) -> bytes:
-    """The message without what would let somebody guess a password, or wake a phone."""
+    """Return the message with its digest credentials and push tokens redacted."""
     data = _TOKEN.sub(rb"\1left-out", data)
     lines = b"\n" + data.lower()
     if b"auth" not in lines:
@@ -61,7 +62,7 @@ def without_logins(data: bytes) -> bytes:
 def encode(
     source: bytes, to: bytes, is_stream: bool, received_ns: int, node: int, message: bytes
 ) -> bytes:
-    """The packet for a message between two sockaddrs; one that is too long is cut off."""
+    """Build the HEP packet for a message between two sockaddrs, truncating it if too long."""
     seconds, ns = divmod(received_ns, 1_000_000_000)
     if source[0] == _V6:
         sides = (_IPV6, _SOURCE_V6, source[8:24], _TO_V6, to[8:24])

@@ -1,4 +1,4 @@
-"""Messages that a trace has copied, kept for the ladders of the status page."""
+"""Storage of traced SIP messages for the ladder diagrams on the status page."""
 
 from __future__ import annotations
 
@@ -12,12 +12,12 @@ from proxy.shm.event_ring import bucket_of, stem
 
 FIXED: Final = Struct("<QBBHI")
 LONGEST_ID: Final = 255
-LONGEST: Final = 8_192  # of a message
-LOOKED_AT: Final = 10_000  # in a bucket
+LONGEST: Final = 8_192  # longer messages are truncated
+LOOKED_AT: Final = 10_000  # maximum entries searched per bucket
 
 
 class KeptMessage(NamedTuple):
-    """One of them, and which way it went."""
+    """A traced SIP message with its timestamp, source and destination."""
 
     at_us: int
     source: bytes  # host and port
@@ -26,13 +26,13 @@ class KeptMessage(NamedTuple):
     data: bytes
 
     def encode(self) -> bytes:
-        """As it is kept."""
+        """Serialize the message for storage."""
         texts = (self.source, self.to, self.call_id[:LONGEST_ID], self.data[:LONGEST])
         return b"".join((FIXED.pack(self.at_us, *map(len, texts)), *texts))
 
     @classmethod
     def decode(cls, body: bytes) -> Self:
-        """What `encode` made; ShmError for anything else."""
+        """Parse a stored message; raise ShmError if it is truncated."""
         if len(body) < FIXED.size:
             raise ShmError("a message is cut off")
         at_us, *sizes = FIXED.unpack_from(body)
@@ -40,15 +40,15 @@ class KeptMessage(NamedTuple):
 
 
 class KeptMessages(EventFile):
-    """The file: the tracer writes it, the page reads."""
+    """The file of traced messages, written by the tracer and read by the status page."""
 
     def keep(self, message: KeptMessage) -> None:
-        """The oldest ones make room for it."""
+        """Store a traced message, overwriting the oldest ones if the file is full."""
         bucket = bucket_of(stem(message.call_id))
         self.ring.append(message.encode(), bucket, bucket, bucket, bucket)
 
     def of_call(self, call_id: bytes, most: int) -> list[KeptMessage]:
-        """The last messages of a call, the oldest first."""
+        """Return the last `most` messages with this Call-ID, oldest first."""
         found = [each for each in self._chain(call_id) if each.call_id == call_id[:LONGEST_ID]]
         return found[:most][::-1]
 
@@ -57,5 +57,5 @@ class KeptMessages(EventFile):
         return [KeptMessage.decode(body) for _, body in islice(self.bodies(bucket), LOOKED_AT)]
 
     def forget(self, before_us: int, most: int) -> None:
-        """Take out what is older than that, at most so many messages at a time."""
+        """Delete up to `most` messages that are older than `before_us`."""
         self.drop(lambda body: KeptMessage.decode(body).at_us < before_us, most)

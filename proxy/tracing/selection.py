@@ -1,7 +1,8 @@
-"""Which traces want a message.
+"""Matching of SIP messages against the filters of the active traces.
 
-A call is known by its Call-ID once a message of it has been wanted, for not all of its messages
-name both sides alike. Keep-alives are judged one by one: one Call-ID serves for many phones.
+Once a message of a call matches, the call is followed by its Call-ID, because not all of its
+messages name the parties in the same way. OPTIONS keepalives are matched individually, because many
+phones share one Call-ID.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ CALLS = bounds.TRACED_CALLS
 
 
 class Party:
-    """A caller or callee who is looked for: with a domain only there, with or without a plus."""
+    """A caller or callee in a trace filter: a user with an optional domain, ignoring a "+"."""
 
     def __init__(self, name: str) -> None:
         user, _, host = name.encode().partition(b"@")
@@ -36,7 +37,7 @@ class Party:
         self.host = host.lower()
 
     def is_in(self, uri: bytes) -> bool:
-        """Whether a URI names this one."""
+        """Return True if the URI has this party's user and, if one is set, its domain."""
         try:
             found = parse_uri(uri)
         except BadMessage:
@@ -46,7 +47,10 @@ class Party:
         return found.user.removeprefix(b"+") == self.user
 
     def calls(self, message: Message) -> bool:
-        """Whether a message comes from this one, or answers him, also if he withholds his name."""
+        """Return True if this party is the message's caller, even with a withheld caller ID.
+
+        From, P-Preferred-Identity and Proxy-Authorization are checked.
+        """
         if self.is_in(message.from_uri):
             return True
         named = message.header(P_PREFERRED_IDENTITY)
@@ -63,7 +67,7 @@ class Party:
 
 
 class Filter:
-    """What a trace asks of a message: all of it has to be so."""
+    """The conditions of one trace (caller, callee, IP address), all of which must match."""
 
     def __init__(self, trace: Trace) -> None:
         self.bit = 1 << trace.number
@@ -72,7 +76,7 @@ class Filter:
         self.host = address_of(trace.ip.encode(), 0).host if trace.ip else b""
 
     def may_want(self, data: bytes, host: bytes) -> bool:
-        """Whether it is worth while to read the message."""
+        """Return True if the raw message could match, so that it is worth parsing."""
         return (
             (self.host == b"" or self.host == host)
             and (self.caller is None or holds(data, self.caller.user))
@@ -80,7 +84,7 @@ class Filter:
         )
 
     def wants(self, message: Message) -> bool:
-        """Whether it is from and to whom is looked for."""
+        """Return True if the message's caller and callee match the filter."""
         if self.caller is not None and not self.caller.calls(message):
             return False
         return (
@@ -91,12 +95,12 @@ class Filter:
 
 
 class Selection:
-    """All traces of a moment, as one worker sees them; each is a bit."""
+    """One worker's matcher for all active traces. Each trace is one bit in a mask."""
 
     def __init__(self, traces: Iterable[Trace]) -> None:
-        self.all = 0  # who want everything
+        self.all = 0  # mask of the traces without a filter
         self.filters: list[Filter] = []
-        self.calls: dict[int, int] = {}  # by the hash of a Call-ID: who want it
+        self.calls: dict[int, int] = {}  # trace mask by Call-ID hash
         for each in traces:
             if each.caller or each.callee or each.ip:
                 self.filters.append(Filter(each))
@@ -104,7 +108,7 @@ class Selection:
                 self.all |= 1 << each.number
 
     def wanted(self, data: bytes, sockaddr: bytes) -> int:
-        """Who want this message from or to an address."""
+        """Return the mask of the traces that match a message from or to `sockaddr`."""
         if not self.filters:
             return self.all
         known = self.calls.get(call_id_hash(data), 0) if self.calls else 0
@@ -125,13 +129,13 @@ class Selection:
         return self.all | found
 
     def remember(self, call: int, wanted: int) -> None:
-        """The rest of this call is wanted too; of too many the oldest is forgotten."""
+        """Trace the rest of a call with this mask, evicting the oldest call if at the limit."""
         if len(self.calls) >= CALLS:
             del self.calls[next(iter(self.calls))]
         self.calls[call] = wanted
 
     def inherit(self, before: Selection) -> None:
-        """Go on with the calls of traces that there still are."""
+        """Copy the followed calls from the previous selector, for the traces that still exist."""
         bits = 0
         for each in self.filters:
             bits |= each.bit

@@ -1,4 +1,4 @@
-"""What is traced for whom: a text that the tracer writes and every worker reads."""
+"""The list of active traces, which the tracer publishes as JSON to all workers."""
 
 from __future__ import annotations
 
@@ -7,19 +7,19 @@ from typing import Final
 
 import orjson
 
-CONFIGURED: Final = "hep"  # the name of the trace that [trace] hep asks for
-PAGE: Final = "page"  # instead of a collector: only the status page shows it
-SENT: Final = 1 << 15  # beside the bits of those who want a message: it has left
+CONFIGURED: Final = "hep"  # name of the trace configured by [trace] hep
+PAGE: Final = "page"  # collector value for a trace shown only on the status page
+SENT: Final = 1 << 15  # flag in the trace mask: the message is outgoing
 
 
 @dataclass(frozen=True, slots=True)
 class Trace:
-    """One trace; of a call that it wants it gets every message."""
+    """An active SIP trace with its collector and filter. It captures whole matching calls."""
 
-    number: int  # of the bit that messages for it bear
+    number: int  # bit number in the trace mask
     name: str
     collector: str  # such as "udp:192.0.2.70:9060"
-    ends_at: int = 0  # by the wall clock; 0: never
+    ends_at: int = 0  # wall-clock time; 0: never
     caller: str = ""  # alice, or alice@example.com
     callee: str = ""
     ip: str = ""
@@ -29,12 +29,12 @@ _FIELDS = frozenset(field.name for field in fields(Trace))
 
 
 def encode(traces: list[Trace]) -> bytes:
-    """The text."""
+    """Serialize the list of traces as JSON."""
     return orjson.dumps(traces)
 
 
 def decode(text: bytes) -> list[Trace]:
-    """What is traced by this text; a later version may say more of it."""
+    """Parse a JSON list of traces, ignoring fields from newer versions."""
     return [
         Trace(**{name: value for name, value in each.items() if name in _FIELDS})
         for each in orjson.loads(text or b"[]")

@@ -1,1 +1,1 @@
-"""The four transaction machines and the layer that drives them."""
+"""The four RFC 3261 transaction state machines and the transaction layer that runs them."""

@@ -58,7 +58,7 @@ cdef class TransactionLayer:
     cdef readonly Matching clients
     cdef public list outbox
     cdef public object come_home
-    cdef unsigned long long tally[13]  # one for each Tally and the digits between
+    cdef unsigned long long tally[13]  # indexed by `Tally`, including the offsets added to it
     @cython.locals(column=int)
     cpdef list tallies(self)
     cpdef bint full(self) except *

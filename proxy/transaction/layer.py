@@ -1,7 +1,8 @@
-"""The transaction layer, sans-I/O: messages and time go in, datagrams to send come out.
+"""The SIP transaction layer, sans-I/O: it takes messages and time, and queues datagrams.
 
-The caller parses, feeds `receive`, calls `fire_due` of the timers, and sends what has gathered in
-`outbox`. No socket, no clock, no randomness. Matching is RFC 3261 §17.1.3 and §17.2.3.
+The caller parses a message, passes it to `TransactionLayer.receive`, fires the due timers, and
+sends the contents of `outbox`. The layer uses no socket, clock or randomness. Matching follows RFC
+3261 §17.1.3 and §17.2.3.
 """
 
 from __future__ import annotations
@@ -44,8 +45,8 @@ TIMEOUT = int(Stimulus.TIMEOUT)
 LINGER = int(Stimulus.LINGER)
 STIMULI = len(Stimulus)
 STATES = len(State)
-IGNORED = -1  # in the place of a state
-NOTHING = -1  # of an action
+IGNORED = -1  # next-state value for an ignored stimulus
+NOTHING = -1  # marks an unused action slot
 SEND_RESPONSE = int(Action.SEND_RESPONSE)
 RESEND_RESPONSE = int(Action.RESEND_RESPONSE)
 SEND_REQUEST = int(Action.SEND_REQUEST)
@@ -63,7 +64,7 @@ CLIENT_INVITE = int(Machine.CLIENT_INVITE)
 CLIENT_NON_INVITE = int(Machine.CLIENT_NON_INVITE)
 SERVER_INVITE = int(Machine.SERVER_INVITE)
 SERVER_NON_INVITE = int(Machine.SERVER_NON_INVITE)
-MOST = 3  # actions of one step
+MOST = 3
 if not cython.compiled:
     NEXT, ACTIONS = [0] * (4 * STATES * STIMULI), [0] * (4 * STATES * STIMULI * MOST)
 for row, entry in enumerate(step for machine in Machine for step in flatten(machine)):
@@ -82,29 +83,29 @@ TALLIES = 1 + max(Tally)
 
 
 class TransactionUser(Timed):
-    """What a transaction reports to (RFC 3261 §5, the layer above); override what matters."""
+    """Base class of the transaction user (TU, RFC 3261 §5); override the callbacks needed."""
 
     def response_received(self, client: Transaction, response: Message, now: float) -> None:
-        """A client transaction passes a response up."""
+        """Handle a response that a client transaction passes up."""
 
     def timed_out(self, transaction: Transaction, now: float) -> None:
-        """Timer B, F or H fired."""
+        """Handle the expiry of timer B, F or H."""
 
     def transport_failed(self, transaction: Transaction, now: float) -> None:
-        """A datagram could not be sent."""
+        """Handle a failure to send one of the transaction's messages."""
 
     def lagging(self, client: Transaction, now: float) -> None:
-        """An INVITE is to be sent again; another request has gone unanswered until T2."""
+        """Handle a slow response: an INVITE is being retransmitted, or timer E has reached T2."""
 
     def released(self, transaction: Transaction) -> None:
-        """The transaction will report no more; time to let go of it (nothing collects cycles)."""
+        """Drop references to a finished transaction; cycles are not garbage-collected."""
 
 
 class Transaction(Matched):
-    """One server or client transaction; `machine` says which of the four.
+    """A SIP server or client transaction; `machine` selects one of the four state machines.
 
-    `datagram` is what would be sent again: a server's last response, a client's request or, once
-    a non-2xx final response came, its ACK. `call` is its Call-ID's hash, 0 if nobody said.
+    `datagram` is the message to retransmit: a server's last response, or a client's request or,
+    after a non-2xx final response, its ACK. `call` is the Call-ID hash, or 0 if it was not given.
     """
 
     def begin(
@@ -116,7 +117,7 @@ class Transaction(Matched):
         listener: int,
         call: int,
     ) -> None:
-        """What there is at first; arguments of `__init__` would cost more."""
+        """Initialise the transaction; cheaper than passing arguments to `__init__`."""
         self.layer = layer
         self.machine = machine
         self.call = call
@@ -126,17 +127,17 @@ class Transaction(Matched):
         self.state: int = FIRST_STATES[machine]
         self.interval = 0.0
         self.datagram = b""
-        self.places = 0  # of the layer's capacity
+        self.places = 0  # share of the layer's capacity
 
     def fire(self, timer: int, now: float) -> None:
-        """A timer of this transaction is due; `timer` is the stimulus it stands for."""
+        """Handle an expired timer; `timer` is the `Stimulus` to feed to the state machine."""
         if self.state != TERMINATED:
             driven = self.layer.drive(self, timer, None, now)
             if driven and timer == RETRANSMIT and self.machine >= SERVER_INVITE:
                 self.layer.tally[REPEATED] += 1
 
     def respond(self, status: int, datagram: bytes, now: float) -> bool:
-        """Send the transaction user's response; False if the state no longer allows it."""
+        """Send the transaction user's response; return False if the state does not allow it."""
         stimulus = SEND_FAILURE
         if status < 200:
             stimulus = SEND_PROVISIONAL
@@ -152,11 +153,11 @@ class Transaction(Matched):
 
 
 class TransactionLayer:
-    """All transactions of one worker.
+    """All SIP transactions of one worker.
 
-    `capacity` bounds them together (see `full`), a large message taking more than one place of it,
-    for it is kept as long as its transaction; `outbox` gathers (datagram, address, listener,
-    transaction or None) in the order they have to leave.
+    `capacity` limits their total number of slots (see `full`). A large message takes several slots,
+    because it is kept as long as its transaction. `outbox` collects (datagram, address, listener,
+    transaction or None) in sending order.
     """
 
     def __init__(self, config: TimerConfig, capacity: int) -> None:
@@ -165,7 +166,7 @@ class TransactionLayer:
         self.t4 = config.t4
         self.transaction_timeout = 64 * config.t1
         self.capacity = capacity
-        self.taken = 0  # of the capacity
+        self.taken = 0  # capacity slots in use
         self.timers = Timers()
         self.after_t1 = self.timers.queue(self.t1)
         self.after_t4 = self.timers.queue(self.t4)
@@ -173,38 +174,39 @@ class TransactionLayer:
         self.servers = Matching(capacity)
         self.clients = Matching(capacity, signed=True)
         self.outbox: list[Outgoing] = []
-        self.come_home: Callable[[bytes], None] | None = None  # what answers requests of our own
+        # receives responses to locally generated requests
+        self.come_home: Callable[[bytes], None] | None = None
         if not cython.compiled:
             self.tally = [0] * TALLIES
 
     def tallies(self) -> list[int]:
-        """What has been counted since the start, for the worker to add to its counters."""
+        """Return the cumulative statistics, indexed by `Tally`, for the worker's counters."""
         return [self.tally[column] for column in range(TALLIES)]
 
     def full(self) -> bool:
-        """Whether one more transaction would exceed the bound."""
+        """Return True if one more transaction would exceed the capacity."""
         return self.taken >= self.capacity
 
     def crowded(self) -> bool:
-        """Whether a request and its first branch would exceed the bound."""
+        """Return True if a server transaction plus its first branch would exceed the capacity."""
         return self.taken + 1 >= self.capacity
 
     def admit(self, transaction: Transaction, size: int) -> None:
-        """Count the places of a transaction that holds on to a message of `size` bytes."""
+        """Charge a transaction the capacity slots needed to hold a message of `size` bytes."""
         places = 1 + size // PLACE_BYTES
         if places > transaction.places:
             self.taken += places - transaction.places
             transaction.places = places
 
     def expect(self, message: Message) -> None:
-        """This message is about to be received: fetch what it will be matched with, meanwhile."""
+        """Prefetch the hash bucket in which this message will be looked up."""
         if not message.is_request:
             self.clients.expect(message.branch)
         elif self.servers.count and has_cookie(message.branch):
             self.servers.expect(server_key(message))
 
     def receive(self, message: Message, now: float) -> int:
-        """Match a message to a transaction; which of `Found` it was."""
+        """Match a received message to a transaction and return a `Found` value."""
         if not message.is_request:
             return self.receive_response(message, now)
         method = message.method
@@ -217,7 +219,7 @@ class TransactionLayer:
         return ABSORBED
 
     def receive_ack(self, ack: Message, now: float) -> int:
-        """An ACK: of a failure it ends here, of a 2xx it is end to end (RFC 6026)."""
+        """Match an ACK: absorb it for a non-2xx response, and pass it on for a 2xx (RFC 6026)."""
         server = self.server_of(ack, "INVITE")
         if server is None:
             return STRAY_ACK
@@ -225,7 +227,7 @@ class TransactionLayer:
         return STRAY_ACK if server.state == ACCEPTED else ABSORBED
 
     def receive_response(self, response: Message, now: float) -> int:
-        """Give a response to its client transaction (§17.1.3)."""
+        """Pass a response to its client transaction (§17.1.3) and return a `Found` value."""
         client = self.client_of(response.branch, response.cseq_method)
         if client is None:
             return STRAY_RESPONSE
@@ -240,37 +242,37 @@ class TransactionLayer:
         return SPARE_RESPONSE
 
     def invite_of(self, cancel: Message) -> Transaction | None:
-        """The INVITE server transaction that a CANCEL means (§9.2)."""
+        """Return the INVITE server transaction that a CANCEL targets (§9.2), or None."""
         return self.server_of(cancel, "INVITE")
 
     def server_of(self, request: Message, method: str) -> Transaction | None:
-        """The server transaction of `method` that a request has its key from."""
+        """Return the server transaction with this method and the request's key, or None."""
         if not self.servers.count:
-            return None  # without a look at its key
+            return None  # avoids computing the key
         found: Transaction | None = self.servers.find(method, server_key(request))
         return found
 
     def client_of(self, branch: bytes, method: str) -> Transaction | None:
-        """The client transaction that was made with this branch."""
+        """Return the client transaction with this branch and method, or None."""
         found: Transaction | None = self.clients.find(method, branch)
         return found
 
     def everything(self) -> list[Transaction]:
-        """All transactions, as they are now."""
+        """Return a list of all server and client transactions."""
         return self.servers.everything() + self.clients.everything()
 
     def calls(self) -> set[int]:
-        """The hashes of the Call-IDs that have transactions."""
+        """Return the Call-ID hashes of all transactions."""
         return {one.call or call_id_hash(one.datagram) for one in self.everything()}
 
     def unfinished(self) -> int:
-        """How many transactions have no final response yet."""
+        """Return the number of transactions without a final response."""
         return sum(one.state < COMPLETED for one in self.everything())
 
     def serve(
         self, request: Message, address: Address, listener: int, user: TransactionUser
     ) -> Transaction:
-        """Make the server transaction of a request; responses will go to `address`."""
+        """Create the server transaction for a request; its responses go to `address`."""
         method = request.method
         machine = SERVER_INVITE if method == "INVITE" else SERVER_NON_INVITE
         call = hash_call_id(request.call_id)
@@ -291,7 +293,7 @@ class TransactionLayer:
         now: float,
         call: int = 0,
     ) -> Transaction:
-        """Make the client transaction of a branch and method, and send its request."""
+        """Create a client transaction for this branch and method, and send its request."""
         machine = CLIENT_INVITE if method == "INVITE" else CLIENT_NON_INVITE
         client = Transaction.__new__(Transaction)
         client.begin(self, machine, user, address, listener, call)
@@ -303,21 +305,21 @@ class TransactionLayer:
         return client
 
     def send(self, datagram: bytes, address: Address, listener: int) -> None:
-        """Send without a transaction."""
+        """Send a datagram statelessly, without a transaction."""
         if listener == OURSELVES:
             self.keep_here(datagram)
         else:
             self.outbox.append((datagram, address, listener, None))
 
     def keep_here(self, datagram: bytes) -> None:
-        """A response to a request that this worker has sent to itself."""
+        """Deliver a response to a request that this worker generated for itself."""
         if datagram and self.come_home is not None:
             self.come_home(datagram)
 
     def drive(
         self, transaction: Transaction, stimulus: int, message: Message | None, now: float
     ) -> bool:
-        """Take one step of a machine; False if its table says IGNORE."""
+        """Run one state machine transition; return False if the stimulus is ignored."""
         row = (transaction.machine * STATES + transaction.state) * STIMULI + stimulus
         state = NEXT[row]
         if state == IGNORED:
@@ -334,7 +336,7 @@ class TransactionLayer:
     def perform(
         self, transaction: Transaction, action: int, message: Message | None, now: float
     ) -> None:
-        """Carry out one action of the tables."""
+        """Perform one `Action` of a state machine transition."""
         if action == PASS:
             self.hand_up(transaction, message, now)
         elif action == SEND_RESPONSE:
@@ -370,7 +372,7 @@ class TransactionLayer:
             self.report(transaction, action, now)
 
     def queue(self, transaction: Transaction) -> None:
-        """Queue what the transaction has to say; nothing, before its first response."""
+        """Queue the transaction's stored datagram for sending, if it has one."""
         if transaction.listener == OURSELVES:
             self.keep_here(transaction.datagram)
         elif transaction.datagram:
@@ -379,9 +381,9 @@ class TransactionLayer:
             )
 
     def start_retransmit(self, transaction: Transaction, now: float) -> None:
-        """Timer A, E or G: T1, then doubled; E and G stop growing at T2 (§17.1.2.2, §17.2.1)."""
+        """Start timer A, E or G: T1, then doubling; E and G stop at T2 (§17.1.2.2, §17.2.1)."""
         if transaction.address.transport and transaction.machine != CLIENT_NON_INVITE:
-            return  # a stream loses nothing; timer E goes on, for what it says of the time
+            return  # reliable transport; timer E still runs, to detect slow responses
         if not transaction.interval:
             transaction.interval = self.t1
             self.after_t1.start(now + self.t1, transaction, RETRANSMIT)
@@ -395,34 +397,35 @@ class TransactionLayer:
         self.timers.start(now, interval, transaction, RETRANSMIT)
 
     def resent(self, interval: float) -> int:
-        """The column of a request that is sent again after `interval`."""
+        """Return the `Tally` column for a request retransmitted after `interval`."""
         if interval >= 8 * self.t1:
             return RESENT_T2
         return RESENT_T1 + (interval >= 2 * self.t1) + (interval >= 4 * self.t1)
 
     def acknowledge(self, client: Transaction, response: Message | None) -> None:
-        """ACK a non-2xx final response; the ACK takes the place of the request it answers."""
+        """Send the ACK for a non-2xx final response; it replaces the stored INVITE."""
         if response is not None and not client.datagram.startswith(b"ACK "):
             try:
                 client.datagram = ack_for(parse(client.datagram), response)
             except BadMessage:
-                client.datagram = b""  # what was sent exceeds our own bounds; timer D ends it
+                # the sent request exceeds our parser's limits; wait for timer D
+                client.datagram = b""
         self.queue(client)
 
     def lag(self, client: Transaction, now: float) -> None:
-        """Tell the layer above that a request waits long (RFC 4320 §4.1)."""
+        """Tell the transaction user that a response is slow in coming (RFC 4320 §4.1)."""
         user = client.user
         if user is not None:
             user.lagging(client, now)
 
     def hand_up(self, transaction: Transaction, message: Message | None, now: float) -> None:
-        """PASS: a response for the layer above; an ACK goes up by what `receive` returns."""
+        """Pass a response to the transaction user; `receive` reports an ACK instead."""
         user = transaction.user
         if user is not None and message is not None and not message.is_request:
             user.response_received(transaction, message, now)
 
     def report(self, transaction: Transaction, action: int, now: float) -> None:
-        """Tell the layer above that nothing more is to be expected."""
+        """Report a timeout or transport error to the transaction user."""
         user = transaction.user
         if action == REPORT_TIMEOUT and transaction.machine < SERVER_INVITE:
             self.tally[UNANSWERED] += 1
@@ -434,12 +437,12 @@ class TransactionLayer:
             user.transport_failed(transaction, now)
 
     def abandon(self, transaction: Transaction) -> None:
-        """End a transaction that will not be answered (RFC 4320 §4.2, RFC 3261 §9.1)."""
+        """Terminate a transaction that will get no response (RFC 4320 §4.2, RFC 3261 §9.1)."""
         transaction.state = TERMINATED
         self.settle(transaction)
 
     def settle(self, transaction: Transaction) -> None:
-        """Let go of what a finished transaction no longer needs; forget a terminated one."""
+        """Free what a completed transaction no longer needs, and remove a terminated one."""
         machine = transaction.machine
         if transaction.state == TERMINATED:
             matching = self.clients if machine < SERVER_INVITE else self.servers
@@ -449,7 +452,7 @@ class TransactionLayer:
             self.release(transaction)
             transaction.datagram = b""
         elif transaction.state == ACCEPTED:
-            transaction.datagram = b""  # nothing is ever sent again
+            transaction.datagram = b""  # no more retransmissions
             if machine == SERVER_INVITE:
                 self.release(transaction)
         else:
@@ -458,7 +461,7 @@ class TransactionLayer:
                 transaction.datagram = b""
 
     def release(self, transaction: Transaction) -> None:
-        """Part a transaction from its user."""
+        """Detach a transaction from its transaction user, and notify the user."""
         user = transaction.user
         if user is not None:
             transaction.user = None

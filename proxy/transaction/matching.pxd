@@ -1,4 +1,4 @@
-"""Types of the tables of transactions."""
+"""Cython declarations for the transaction hash tables."""
 
 cimport cython
 
@@ -16,14 +16,14 @@ cdef extern from *:
     void __builtin_prefetch(const void *) noexcept
 
 cdef inline void fetch(list places, Py_ssize_t at) noexcept:
-    """Have memory bring the line of a place into the processor's cache, without waiting."""
+    """Prefetch a hash bucket into the CPU cache."""
     __builtin_prefetch(&(<PyListObject *>places).ob_item[at])
 
 cdef int BRANCH_BYTES, COOKIE_BYTES
 cdef unsigned long long SPREAD
 
 cdef inline Py_hash_t spread(const unsigned char *key, int at) noexcept:
-    """A number from the eight random digits at `at`."""
+    """Derive a hash from the eight random characters at offset `at`."""
     return <Py_hash_t>((word_at(key, at) * SPREAD) >> 32)
 
 cdef class Matched(Timed):

@@ -1,13 +1,16 @@
-"""The four transaction machines of RFC 3261 §17 with the states of RFC 6026, as data.
+"""The four transaction state machines of RFC 3261 §17 and RFC 6026, as tables.
 
-Rule 1: everything that decides a state change stands in this file.
-Rule 2: every (state, stimulus) pair is listed; what must not happen or does not matter says IGNORE.
-Rule 3: timers are never cancelled. One that fires in a state that no longer wants it is ignored
-        here, and the transaction is dropped once its last timer is gone.
-Rule 4: PASS and the reports come last: they run somebody else's code, and whatever it does, the
-        timer that ends the transaction has been started.
+Rule 1: every state change is decided in this file.
 
-All of it is for unreliable transports: over UDP, timers D, I, J and K are not zero (§17.1.1.2).
+Rule 2: every (state, stimulus) pair is listed. Impossible or irrelevant pairs are IGNORE.
+
+Rule 3: timers are never cancelled. A timer that fires in a state that no longer needs it is
+ignored, and the transaction is freed after its last timer.
+
+Rule 4: PASS and the reports are the last actions. They run the transaction user's code, so the
+timer that ends the transaction must already be running.
+
+The tables assume an unreliable transport: over UDP, timers D, I, J and K are not zero (§17.1.1.2).
 """
 
 from __future__ import annotations
@@ -16,7 +19,7 @@ from enum import IntEnum
 
 
 class State(IntEnum):
-    """States of a transaction; not every machine uses each."""
+    """The states of a SIP transaction. Each state machine uses a subset."""
 
     CALLING = 0
     TRYING = 1
@@ -28,9 +31,9 @@ class State(IntEnum):
 
 
 class Stimulus(IntEnum):
-    """What may happen to a transaction: messages, orders of the transaction user, timers."""
+    """An input to a transaction: a message, a response from the transaction user, or a timer."""
 
-    REQUEST = 0  # the request again (server)
+    REQUEST = 0  # a retransmitted request (server)
     ACK = 1  # (server)
     SEND_PROVISIONAL = 2  # the transaction user's response (server)
     SEND_SUCCESS = 3
@@ -41,17 +44,17 @@ class Stimulus(IntEnum):
     TRANSPORT_ERROR = 8
     RETRANSMIT = 9  # timer A, E or G
     TIMEOUT = 10  # timer B, F or H
-    LINGER = 11  # timer D, I, J, K, L or M: late messages have been waited for
+    LINGER = 11  # timer D, I, J, K, L or M: the wait for late messages is over
 
 
 class Action(IntEnum):
-    """What the layer does on a transition, in the order listed."""
+    """An action that the transaction layer performs on a state transition."""
 
-    SEND_RESPONSE = 0  # the one just handed over, and remember it
-    RESEND_RESPONSE = 1  # the last one remembered
+    SEND_RESPONSE = 0  # send and store the transaction user's response
+    RESEND_RESPONSE = 1  # retransmit the stored response
     SEND_REQUEST = 2
     SEND_ACK = 3  # to a non-2xx final response, hop by hop (§17.1.1.3)
-    PASS = 4  # hand the message to the transaction user
+    PASS = 4  # pass the message to the transaction user
     REPORT_TIMEOUT = 5
     REPORT_TRANSPORT_ERROR = 6
     START_RETRANSMIT = 7  # A, E, G: T1 first, then doubled (E and G: at most T2)
@@ -62,27 +65,27 @@ class Action(IntEnum):
 
 
 class Found(IntEnum):
-    """What the layer made of a message."""
+    """The result of matching a received message to a transaction."""
 
-    ABSORBED = 0  # a transaction took it, or it was a retransmission
+    ABSORBED = 0  # handled by a transaction, or a retransmission
     NEW_REQUEST = 1
-    STRAY_ACK = 2  # to a 2xx, or its transaction died with a worker
+    STRAY_ACK = 2  # ACK for a 2xx, or its transaction was lost with a worker
     STRAY_RESPONSE = 3
-    SPARE_RESPONSE = 4  # to a request other than INVITE, which has had its answer
+    SPARE_RESPONSE = 4  # for a non-INVITE request that already has a final response
 
 
 class Tally(IntEnum):
-    """What the layer counts: columns of `TransactionLayer.tallies`."""
+    """The statistics of the transaction layer, as indexes into `TransactionLayer.tallies`."""
 
-    ENDED = 0  # + first digit of the final response that a server transaction sent: 2 to 6
-    RESENT_T1 = 7  # a client's request again after T1; then after 2*T1, after 4*T1
-    RESENT_T2 = 10  # any later one
-    REPEATED = 11  # a server's final response by timer G
-    UNANSWERED = 12  # a client transaction that timer B or F ended
+    ENDED = 0  # + class (2 to 6) of the final response that a server transaction sent
+    RESENT_T1 = 7  # request retransmitted after T1; the next two columns: 2*T1 and 4*T1
+    RESENT_T2 = 10  # any later retransmission
+    REPEATED = 11  # final response retransmitted by timer G
+    UNANSWERED = 12  # client transaction ended by timer B or F
 
 
 class Machine(IntEnum):
-    """Which of the four."""
+    """The four kinds of transaction state machine in RFC 3261 §17."""
 
     CLIENT_INVITE = 0
     CLIENT_NON_INVITE = 1
@@ -108,7 +111,7 @@ CLIENT_INVITE: dict[State, Row] = {
     },
     _S.PROCEEDING: {
         _T.RETRANSMIT: IGNORE,
-        _T.TIMEOUT: IGNORE,  # from here on timer C, the proxy's, watches (§16.6 step 11)
+        _T.TIMEOUT: IGNORE,  # from here on, the proxy's timer C applies (§16.6 step 11)
         _T.TRANSPORT_ERROR: IGNORE,
         _T.PROVISIONAL: (_S.PROCEEDING, (_A.PASS,)),
         _T.SUCCESS: (_S.ACCEPTED, (_A.START_LINGER, _A.PASS)),
@@ -129,7 +132,7 @@ CLIENT_INVITE: dict[State, Row] = {
         _T.TIMEOUT: IGNORE,
         _T.TRANSPORT_ERROR: IGNORE,
         _T.PROVISIONAL: IGNORE,
-        _T.SUCCESS: (_S.ACCEPTED, (_A.PASS,)),  # every 2xx of every fork goes up
+        _T.SUCCESS: (_S.ACCEPTED, (_A.PASS,)),  # every 2xx of every fork is passed up
         _T.FAILURE: IGNORE,
         _T.LINGER: (_S.TERMINATED, ()),
     },
@@ -166,7 +169,7 @@ CLIENT_NON_INVITE: dict[State, Row] = {
     },
 }
 
-# RFC 3261 figure 7, RFC 6026 §7.1 (ACCEPTED, timer L; a transport error leaves the state alone)
+# RFC 3261 figure 7, RFC 6026 §7.1 (ACCEPTED, timer L; a transport error does not change the state)
 SERVER_INVITE: dict[State, Row] = {
     _S.PROCEEDING: {
         _T.REQUEST: (_S.PROCEEDING, (_A.RESEND_RESPONSE,)),
@@ -205,7 +208,7 @@ SERVER_INVITE: dict[State, Row] = {
         _T.LINGER: (_S.TERMINATED, ()),
     },
     _S.ACCEPTED: {
-        _T.REQUEST: IGNORE,  # absorbed: the callee repeats its 2xx by itself
+        _T.REQUEST: IGNORE,  # absorbed: the callee retransmits its 2xx itself
         _T.ACK: (_S.ACCEPTED, (_A.PASS,)),
         _T.SEND_PROVISIONAL: IGNORE,
         _T.SEND_SUCCESS: (_S.ACCEPTED, (_A.SEND_RESPONSE,)),
@@ -260,7 +263,7 @@ TABLES: dict[Machine, dict[State, Row]] = {
     Machine.SERVER_INVITE: SERVER_INVITE,
     Machine.SERVER_NON_INVITE: SERVER_NON_INVITE,
 }
-# What a transaction does when it is made; a server transaction waits for its user's response.
+# The initial state and actions. A server transaction waits for its user's response.
 FIRST: dict[Machine, tuple[State, tuple[Action, ...]]] = {
     Machine.CLIENT_INVITE: (
         _S.CALLING,
@@ -279,7 +282,7 @@ STIMULI: dict[Machine, tuple[Stimulus, ...]] = {
 
 
 def flatten(machine: Machine) -> tuple[tuple[int, tuple[int, ...]] | None, ...]:
-    """The table of one machine as a flat row: index state * len(Stimulus) + stimulus."""
+    """Flatten a state machine's table, indexed by state * len(Stimulus) + stimulus."""
     table = TABLES[machine]
     flat: list[tuple[int, tuple[int, ...]] | None] = []
     for state in State:

@@ -1,8 +1,7 @@
-"""Timers of one worker: a queue for each duration, so that starting and firing are O(1).
+"""A worker's timers, with one FIFO queue per duration so that starting and firing are O(1).
 
-All timers of the same duration fire in the order they were started, so each duration has a FIFO
-and the earliest deadline is among the few queue heads. Nothing is ever cancelled: see rule 3 of
-states.py.
+Timers of the same duration fire in the order they were started, so the earliest deadline is at the
+head of one of a few queues. Timers are never cancelled; see rule 3 in states.py.
 """
 
 from __future__ import annotations
@@ -16,7 +15,7 @@ NEVER = float("inf")
 
 @dataclass(frozen=True, slots=True)
 class TimerConfig:
-    """The base values of RFC 3261 table 4, in seconds."""
+    """The base timer values of RFC 3261 table 4, in seconds."""
 
     t1: float = 0.5
     t2: float = 4.0
@@ -25,27 +24,27 @@ class TimerConfig:
 
 
 class Timed:
-    """Something that can be told that one of its timers fired."""
+    """Base class of objects that receive timer callbacks."""
 
     def fire(self, timer: int, now: float) -> None:
-        """Timer number `timer` is due."""
+        """Handle the expiry of the timer with ID `timer`."""
 
 
 class Queue:
-    """The timers of one duration, in the order they were started.
+    """A FIFO queue of the timers that have the same duration.
 
-    A worker's turn starts many at the same moment: they share one deadline, and one entry.
+    Timers started in the same loop iteration share one deadline and one entry.
     """
 
     def __init__(self) -> None:
         # (deadline, [owner, timer, owner, timer, ...])
         self.entries: deque[tuple[float, list[Any]]] = deque()
-        self.deadline = NEVER  # of the entry that may still grow
+        self.deadline = NEVER  # deadline of the newest entry
         self.latest: list[Any] = []
-        self.fired = 0  # places of the first entry that are done with
+        self.fired = 0  # list items of the first entry already processed
 
     def start(self, deadline: float, owner: Timed, timer: int) -> None:
-        """Fire at `deadline`."""
+        """Schedule `owner.fire(timer, now)` for `deadline`."""
         if deadline != self.deadline:
             self.deadline = deadline
             self.latest = []
@@ -54,11 +53,11 @@ class Queue:
         self.latest.append(timer)
 
     def next_deadline(self) -> float:
-        """Of the timer to fire first; NEVER when there is none."""
+        """Return the earliest deadline in the queue, or NEVER if it is empty."""
         return NEVER if self.deadline == NEVER else self.entries[0][0]
 
     def fire_due(self, now: float) -> int:
-        """Fire what is due. An exception costs the timer that raised it and no more."""
+        """Fire the due timers and return their number. An exception loses only its own timer."""
         fired = 0
         while self.next_deadline() <= now:
             waiting = self.entries[0][1]
@@ -72,7 +71,7 @@ class Queue:
             self.fired = 0
             if not self.entries:
                 self.deadline = NEVER
-                self.latest = []  # nobody is held on to who has nothing more to wait for
+                self.latest = []  # drop the references to the timers' owners
         return fired
 
     def __len__(self) -> int:
@@ -80,7 +79,7 @@ class Queue:
 
 
 class Timers:
-    """Deadlines, all on one monotonic clock that the caller reads."""
+    """The timer queues of one process, on a monotonic clock that the caller supplies."""
 
     def __init__(self) -> None:
         self._queues: dict[float, Queue] = {}
@@ -91,7 +90,7 @@ class Timers:
         self.queue(duration).start(now + duration, owner, timer)
 
     def queue(self, duration: float) -> Queue:
-        """Where the timers of this duration wait."""
+        """Return the queue for timers of this duration, creating it if needed."""
         queue = self._queues.get(duration)
         if queue is None:
             queue = self._queues[duration] = Queue()
@@ -99,16 +98,16 @@ class Timers:
         return queue
 
     def next_deadline(self) -> float | None:
-        """The earliest deadline, or None."""
+        """Return the earliest deadline of all timers, or None if there are none."""
         earliest = NEVER
         for queue in self._all:
             earliest = min(earliest, queue.next_deadline())
         return None if earliest == NEVER else earliest
 
     def fire_due(self, now: float) -> int:
-        """Fire everything due; returns how many."""
+        """Fire all due timers and return their number."""
         fired = 0
-        for queue in self._all:  # which may grow meanwhile
+        for queue in self._all:  # a callback may add a queue
             fired += queue.fire_due(now)
         return fired
 

@@ -1,7 +1,8 @@
-"""The hybrid logical clock that gives every change its version (design R11).
+"""The hybrid logical clock (HLC) that assigns a version to every change (R11).
 
-A version is one unsigned 64-bit number: 48 bits of wall-clock milliseconds, 16 bits of counter.
-The wall clock is passed in; it may jump, stand still or go back, versions only ever rise.
+A version is an unsigned 64-bit integer: 48 bits of wall clock milliseconds and a 16-bit counter.
+The caller passes in the wall clock time. Versions always increase, even if that time jumps, stops
+or goes back.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ LAST_VERSION = 0xFFFF_FFFF_FFFF_FFFF
 
 
 class HybridClock:
-    """Versions of one process; `max_lead_ms` is how far ahead of our clock a peer's may be."""
+    """One process's version clock; `max_lead_ms` limits how far ahead a peer's clock may be."""
 
     def __init__(self, max_lead_ms: int = 60_000) -> None:
         if max_lead_ms < 0:
@@ -24,7 +25,7 @@ class HybridClock:
         self.last = 0
 
     def tick(self, now_ms: int, floor: int = 0) -> int:
-        """The next version: above all given or observed here, and above `floor`."""
+        """Return a new version that is higher than `floor` and all issued or observed so far."""
         wall = (now_ms & MILLISECONDS_MASK) << COUNTER_BITS
         last = self.last if self.last > floor else floor
         if wall > last:
@@ -32,12 +33,12 @@ class HybridClock:
         elif last == LAST_VERSION:
             raise ClockExhausted("the hybrid clock has reached its last version")
         else:
-            # A counter that overflows carries into the milliseconds: still higher, still one step.
+            # A counter overflow carries into the milliseconds, so the version still increases.
             self.last = last + 1
         return self.last
 
     def observe(self, version: int, now_ms: int) -> bool:
-        """Adopt a peer's version; False, and nothing adopted, when its clock leads too far."""
+        """Advance the clock to a peer's version; return False if it is too far in the future."""
         if (version >> COUNTER_BITS) > (now_ms & MILLISECONDS_MASK) + self.max_lead_ms:
             return False
         if version > self.last:
@@ -46,10 +47,10 @@ class HybridClock:
 
 
 def milliseconds(version: int) -> int:
-    """The wall-clock part of a version."""
+    """Return the wall clock part of a version, in milliseconds."""
     return version >> COUNTER_BITS
 
 
 def counter(version: int) -> int:
-    """The logical part of a version."""
+    """Return the logical counter part of a version."""
     return version & COUNTER_MASK

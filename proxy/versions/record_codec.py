@@ -1,4 +1,4 @@
-"""How the records of one table are read and merged between nodes (merge.py says what must hold)."""
+"""Interface for validating and merging one table's records during replication."""
 
 from __future__ import annotations
 
@@ -6,62 +6,71 @@ from proxy.errors import RestMissing
 
 
 class RecordCodec:
-    """What the cluster asks of a table's bodies. Each table has its own, beside its layout."""
+    """Base class for the per-table record operations that replication needs."""
 
     def __init__(self) -> None:
-        self.live = 0  # what look() has found
+        self.live = 0  # results of `RecordCodec.look`
         self.dead = 0
-        self.mixed = False  # whether what joined() made last has something of both sides
+        self.mixed = False  # the last result of `joined` has parts of both records
 
     def names(self, key: bytes) -> bool:
-        """Whether these bytes can be a key: asked as `sound` is."""
+        """Return True if `key` is a valid record key. Called for every record from a peer."""
         return len(key) > 0
 
     def sound(self, body: bytes) -> bool:
-        """Whether these bytes can be a body: asked of everything a peer sends, first of all."""
+        """Return True if `body` is a valid record. Called first for every record from a peer."""
         raise NotImplementedError
 
     def newest(self, body: bytes) -> int:
-        """The highest version in it."""
+        """Return the highest version in a record."""
         raise NotImplementedError
 
     def look(self, body: bytes) -> int:
-        """Leave the 64-bit sums of its live parts and its tombstones in `live` and `dead`."""
+        """Compute the 64-bit fingerprint sums of a record's live parts and of its tombstones.
+
+        The results are stored in `RecordCodec.live` and `RecordCodec.dead`.
+        """
         raise NotImplementedError
 
     def stamps(self, body: bytes) -> tuple[int, int]:
-        """The same as two numbers; 0 when there is no such part."""
+        """Return the fingerprint sums of a record's live parts and tombstones; 0 if it has none."""
         self.look(body)
         return self.live, self.dead
 
     def rest(self, body: bytes) -> int:
-        """The hash of what most changes leave as it is; 0: the record is always told whole."""
+        """Return the hash of a record's static part, or 0 if the record is always sent in full.
+
+        The static part is the data that most changes leave untouched.
+        """
         return 0
 
     def brief(self, body: bytes, rest: int) -> bytes:
-        """The body without its rest, for those who have the same."""
+        """Return the delta record: `body` without its static part, for peers that have it."""
         return body
 
     def restored(self, body: bytes, ours: bytes | None) -> bytes | None:
-        """A body that may be brief, whole; None when the record here has another rest."""
+        """Expand a delta record with the static part of `ours`; return None if that differs.
+
+        A full record is returned unchanged.
+        """
         return body
 
     def merge(self, ours: bytes, theirs: bytes) -> bytes:
-        """Both; `ours` itself, the same object, when nothing in `theirs` is newer."""
+        """Merge two records; return the object `ours` itself if `theirs` has nothing newer."""
         raise NotImplementedError
 
     def prune(self, body: bytes, me: int, now_s: int, grace_s: int, before: int) -> bytes | None:
-        """Without what ran out, and without tombstones below the version `before`."""
+        """Return a record without expired parts and tombstones below `before`, or None if empty."""
         raise NotImplementedError
 
 
 def joined(
     form: RecordCodec, ours: bytes | None, theirs: bytes, horizon: tuple[int, int, int, int]
 ) -> bytes | None:
-    """What a record becomes when a peer's state of it arrives; None when it stays as it is.
+    """Merge a peer's record into the local one; return the result, or None if unchanged.
 
-    What ran out is not taken back, but it still replaces what it is newer than. RestMissing when
-    what came is brief, and its rest is not here.
+    An expired record is not added, but it still replaces an older one. Raise `RestMissing` for a
+    delta record whose static part is not available.
     """
     whole = form.restored(theirs, ours)
     if whole is None:

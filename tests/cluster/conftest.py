@@ -1,4 +1,4 @@
-"""Runs of nodes in network namespaces, for those who may make such."""
+"""Fixtures for cluster tests that need permission to create network namespaces."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ Perform = Callable[..., Done]
 
 @pytest.fixture
 def perform() -> Perform:
-    """Run a script of loadtests to its end; skip where this process has not the rights for it."""
+    """Return a function that runs a loadtests module, and skips the test if not permitted."""
 
     def run(module: str, *words: str) -> Done:
         done = subprocess.run(
@@ -26,7 +26,7 @@ def perform() -> Perform:
             cwd=ROOT,
             capture_output=True,
             text=True,
-            timeout=600,  # a bound, not a bar
+            timeout=600,  # a safety timeout, not a performance target
             check=False,
         )
         if done.returncode == NOT_PERMITTED:

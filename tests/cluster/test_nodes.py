@@ -1,4 +1,4 @@
-"""Calls whose node dies, or loses the address: two real nodes in network namespaces."""
+"""Failover and network faults with real nodes in network namespaces."""
 
 import json
 
@@ -8,7 +8,7 @@ from loadtests.nodes.servers import json_line
 
 
 @pytest.mark.parametrize("how", ["move", "return"])
-def test_every_call_comes_to_its_end(how, perform):
+def test_all_calls_complete_after_failover(how, perform):
     words = ["--calls", "15", "--lifetime", "8", "--how", how, "--seed", "1"]
     done = perform("loadtests.reliability.failover", *words)
     assert done.returncode == 0, done.stdout + done.stderr
@@ -16,8 +16,8 @@ def test_every_call_comes_to_its_end(how, perform):
     assert report["records"] == report["answered"] + report["cancelled"] == 15
 
 
-def test_lamps_are_right_at_the_node_that_takes_over(perform):
-    """Nobody subscribes again, and calls have ended while no node was there."""
+def test_blf_state_is_correct_after_failover(perform):
+    """No watcher resubscribes, and some calls end while no node is active."""
     words = ["--only", "node", "--phones", "60", "--rate", "5", "--pause", "2", "--bar", "30"]
     done = perform("loadtests.reliability.blf_faults", *words)
     assert done.returncode == 0, done.stdout + done.stderr
@@ -25,11 +25,11 @@ def test_lamps_are_right_at_the_node_that_takes_over(perform):
     assert (report["lit"], report["wrong"], [*report["longest_s"]]) == (0, 0, ["node"])
 
 
-# -- What was acknowledged stays and what was removed stays away, whatever befalls the links ------
+# -- Link faults neither lose confirmed bindings nor restore removed ones -------------------------
 
 
 def test_three_nodes_lose_nothing(perform):
-    """Loss, cut links, killed processes, frozen nodes."""
+    """The faults are packet loss, cut links, killed processes and frozen nodes."""
     words = ["everything", "--seconds", "5", "--seed", "1"]
     done = perform("loadtests.reliability.faults", *words)
     found = json_line([line.partition(" ")[2] for line in done.stdout.splitlines()])
@@ -40,11 +40,11 @@ def test_three_nodes_lose_nothing(perform):
     assert not found["internal_errors"]
 
 
-# -- Two real nodes and a carrier that counts: it never gets one call more than it takes ----------
+# -- Two real nodes never exceed a carrier's concurrent call limit --------------------------------
 
 
 @pytest.mark.parametrize("limit", ["1", "30"])
-def test_two_nodes_never_exceed_what_a_carrier_takes(perform, limit):
+def test_two_nodes_never_exceed_carrier_call_limit(perform, limit):
     words = ["--brief", "--attempts", "200", "--seconds", "1", "--limit", limit]
     done = perform("loadtests.reliability.trunks", *words)
     assert done.returncode == 0, done.stdout + done.stderr

@@ -1,1 +1,1 @@
-"""Real programs around a running server."""
+"""End-to-end tests with real programs against a running server."""

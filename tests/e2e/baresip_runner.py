@@ -1,7 +1,7 @@
-"""Runs Debian's baresip 1.0 without sound hardware and steers it over its ctrl_tcp module.
+"""Runs Debian's baresip 1.0 without audio hardware, controlled through its ctrl_tcp module.
 
-It plays a tone from a WAV file, records what it decodes (sndfile), and says on its control
-connection what happens: one JSON object per netstring.
+baresip plays a tone from a WAV file, records the decoded audio (sndfile), and reports events on its
+control connection as one JSON object per netstring.
 """
 
 from __future__ import annotations
@@ -58,7 +58,7 @@ ringback_disabled yes
 
 
 def write_tone(path: Path, hertz: float, seconds: int = 120) -> None:
-    """A mono 8 kHz WAV file with a pure tone of whole hertz; a phone hangs up at its end."""
+    """Write a mono 8 kHz WAV file with a pure tone. baresip hangs up when the file ends."""
     step = 2 * math.pi * hertz / RATE
     samples = array("h", (int(9000 * math.sin(step * i)) for i in range(RATE))) * seconds
     with wave.open(str(path), "wb") as file:
@@ -69,11 +69,11 @@ def write_tone(path: Path, hertz: float, seconds: int = 120) -> None:
 
 
 def tone_share(path: Path, hertz: float, after: int = 0) -> tuple[float, float]:
-    """Seconds of sound in a recording, and which share of its energy lies at `hertz`.
+    """Return a recording's seconds of audio and the fraction of its energy at `hertz`.
 
-    `after`: so many bytes of it.
+    The first `after` bytes of the file are skipped.
     """
-    raw = path.read_bytes()  # a file that is still being written has a bad length in its head
+    raw = path.read_bytes()  # the length in the header is wrong while the file is being written
     raw = raw[max(44, after + after % 2) :]
     samples = struct.unpack(f"<{len(raw) // 2}h", raw[: len(raw) // 2 * 2])
     loud = [sample for sample in samples if abs(sample) > 50]
@@ -92,7 +92,7 @@ def tone_share(path: Path, hertz: float, after: int = 0) -> tuple[float, float]:
 
 
 class Baresip:
-    """One softphone with its own folder, SIP port, RTP ports and control connection."""
+    """A baresip softphone with its own directory, SIP port, RTP ports and control connection."""
 
     def __init__(
         self,
@@ -115,7 +115,7 @@ class Baresip:
         directory.mkdir()
         self.directory, self.user, self.tone = directory, user, tone
         self.ctrl_port, rtp = free_port(), free_port(22)
-        self.sip_port = free_port(2)  # for it takes the next one for TLS
+        self.sip_port = free_port(2)  # baresip uses the next port for TLS
         self.taken = range(rtp, rtp + 22)
         rtp += rtp % 2  # RTP takes even ports
         self.rtp_ports = range(rtp, rtp + 20)
@@ -169,11 +169,11 @@ class Baresip:
 
     @property
     def output(self) -> str:
-        """What it printed."""
+        """The last 4,000 characters of baresip's output."""
         return (self.directory / "out.log").read_text(errors="replace")[-4000:]
 
     def _next(self, deadline: float) -> dict[str, Any] | None:
-        """The next object on the control connection."""
+        """Return the next JSON object from the control connection, or None on timeout."""
         while True:
             head, colon, rest = self._buffer.partition(b":")
             if colon and len(rest) > int(head):
@@ -190,7 +190,7 @@ class Baresip:
             self._buffer += data
 
     def command(self, name: str, params: str = "") -> str:
-        """Run one command, return its text; events on the way are kept for wait_event()."""
+        """Run a command and return its output; events received meanwhile are queued."""
         token = str(next(self._tokens))
         text = json.dumps({"command": name, "params": params, "token": token}).encode()
         self.control.sendall(b"%d:%s," % (len(text), text))
@@ -203,7 +203,7 @@ class Baresip:
         raise AssertionError(f"baresip did not answer {name}:\n{self.output}")
 
     def wait_event(self, kind: str, timeout: float = 20.0) -> dict[str, Any]:
-        """The next event of this type (REGISTER_OK, CALL_INCOMING, CALL_ESTABLISHED …)."""
+        """Wait for the next event of a type such as CALL_INCOMING, and return it."""
         deadline = time.monotonic() + timeout
         while True:
             for index, event in enumerate(self.events):
@@ -223,15 +223,15 @@ class Baresip:
             time.sleep(0.02)
 
     def recording(self) -> Path:
-        """The newest file with what this telephone heard."""
+        """Return the newest recording of the audio that this phone received."""
         found = sorted(self.directory.glob("dump-*-dec.wav"), key=lambda p: p.stat().st_mtime)
         assert found, f"{self.user} recorded nothing:\n{self.output}"
         return found[-1]
 
     def heard(self, hertz: float, since: tuple[Path, int] | None = None) -> bool:
-        """Whether the newest recording holds at least half a second of this tone.
+        """Return True if the newest recording contains at least half a second of this tone.
 
-        `since`: a file and how long it was, of which nothing before counts.
+        `since` is a file and its earlier length; audio before that point is ignored.
         """
         if not list(self.directory.glob("dump-*-dec.wav")):
             return False
@@ -241,7 +241,7 @@ class Baresip:
         return seconds >= 0.5 and share > 0.8
 
     def media_source(self) -> int:
-        """The port its last RTP stream came from."""
+        """Return the source port of the latest incoming RTP stream."""
         found = re.findall(
             r"incoming rtp for 'audio' established, receiving from \S+:(\d+)", self.output
         )
@@ -249,7 +249,7 @@ class Baresip:
         return int(found[-1])
 
     def stop(self) -> None:
-        """End it; by force if it does not want to. So many ports in a row are given back."""
+        """Stop baresip, killing it if necessary, and release its RTP ports."""
         for port in self.taken:
             release_port(port)
         self.control.close()
@@ -265,7 +265,7 @@ class Baresip:
 
 
 def talk_by_voice(caller: Baresip, callee: Baresip) -> None:
-    """One call with sound both ways, straight between the two, ended by the caller."""
+    """Make a call, check two-way audio directly between the phones, and hang up."""
     caller.command("dial", f"sip:{callee.user}@{callee.domain}")
     callee.wait_event("CALL_INCOMING")
     callee.command("accept")
@@ -280,7 +280,7 @@ def talk_by_voice(caller: Baresip, callee: Baresip) -> None:
 
 
 def called_from_outside(start: Callable[..., Baresip], callee: Baresip) -> Baresip:
-    """Somebody who is no user of ours, and talks to a telephone that answers by itself."""
+    """Start an unregistered caller, connect it to an auto-answering phone, and return it."""
     caller = start("49301234567", tone=440.0, expires=0)
     caller.command("dial", f"sip:{callee.user}@{callee.domain}")
     for phone in (caller, callee):

@@ -1,6 +1,6 @@
-"""Runs JsSIP in headless Chromium, which asks by HTTP for orders, and says what happens.
+"""Runs JsSIP in headless Chromium, which polls for commands and reports events over HTTP.
 
-Needs Debian's chromium and npm; JsSIP and esbuild come from npm's registry.
+Requires Debian's chromium and npm; JsSIP and esbuild come from the npm registry.
 """
 
 from __future__ import annotations
@@ -34,13 +34,13 @@ PATIENCE_S = 40.0
 
 
 def is_there() -> bool:
-    """Whether this machine has what it takes."""
+    """Return True if Chromium and npm are installed."""
     return bool(shutil.which("chromium") and shutil.which("npm"))
 
 
 @functools.cache
 def bundle() -> bytes:
-    """The script with JsSIP in it, as a browser takes it."""
+    """Return the phone script bundled with JsSIP for the browser."""
     with tempfile.TemporaryDirectory(prefix="jssip-") as folder:
         shutil.copy(SCRIPT, folder)
         Path(folder, "package.json").write_text("{}")
@@ -54,7 +54,7 @@ def bundle() -> bytes:
 
 
 class Browser:
-    """A page with one telephone."""
+    """A browser page with one JsSIP phone."""
 
     def __init__(self, folder: Path, user: str, socket: str) -> None:
         self.orders: queue.Queue[str] = queue.Queue()
@@ -73,7 +73,7 @@ class Browser:
             )
 
     def handler(self) -> type[BaseHTTPRequestHandler]:
-        """Answers the page."""
+        """Return the HTTP handler class that serves the page."""
         browser = self
 
         class Handler(BaseHTTPRequestHandler):
@@ -104,12 +104,12 @@ class Browser:
         return Handler
 
     def expect(self, what: str) -> None:
-        """The next thing that it says."""
+        """Assert that the page's next event is `what`."""
         said = self.said.get(timeout=PATIENCE_S)
         assert said == what, said
 
     def stop(self) -> None:
-        """Close it with all its processes."""
+        """Kill the browser's processes and stop the HTTP server."""
         processes.kill_tree(self.process.pid)
         self.process.wait()
         self.pages.shutdown()

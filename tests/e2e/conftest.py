@@ -1,7 +1,7 @@
-"""End-to-end fixtures: a real server as a process, real telephones around it.
+"""End-to-end fixtures: a real server process and real phones.
 
-`SIPHERD_E2E_SERVER=kamailio` runs what does not need our control socket against Kamailio: a test
-that fails there too is more likely wrong than the server.
+`SIPHERD_E2E_SERVER=kamailio` runs the tests that do not need sipherd's control socket against
+Kamailio. If a test fails there too, the test is probably wrong.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ def pytest_configure(config: pytest.Config) -> None:
 
 @pytest.fixture(scope="package", autouse=True)
 def _warm_starts() -> Iterator[None]:
-    """Have servers begin with everything loaded, but for those in a network of their own."""
+    """Start servers through the fork server, except those in another network namespace."""
     home, usual = network(), Sipherd.spawn
 
     def spawn(server: Sipherd) -> None:
@@ -57,12 +57,12 @@ def _warm_starts() -> Iterator[None]:
 
 
 def network() -> str:
-    """The network namespace that this thread is in."""
+    """Return the ID of this thread's network namespace."""
     return os.readlink("/proc/thread-self/ns/net")
 
 
 def run_server(directory: Path, **options: object) -> Iterator[Server]:
-    """Start a server, hand it out, stop it by SIGTERM, and look at what it leaves."""
+    """Start a server, yield it, then stop it with SIGTERM and check its exit and log."""
     kind = Kamailio if STAND_IN else Sipherd
     server = kind(directory, ipv6=True, **options)  # type: ignore[arg-type]
     if isinstance(server, Kamailio):
@@ -88,14 +88,14 @@ def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Server]:
 
 @pytest.fixture
 def sipherd(server: Server) -> Sipherd:
-    """The server, for tests that use our own commands."""
+    """The server, for tests that use sipherd's control commands."""
     assert isinstance(server, Sipherd)
     return server
 
 
 @pytest.fixture
 def phone(server: Server) -> Iterator[Callable[..., Phone]]:
-    """Makes scripted telephones of this server: `phone("alice")`."""
+    """A factory of scripted phones for this server: `phone("alice")`."""
     with ExitStack() as stack:
 
         def make(user: str, local: str = "127.0.0.1") -> Phone:
@@ -106,7 +106,7 @@ def phone(server: Server) -> Iterator[Callable[..., Phone]]:
 
 @pytest.fixture
 def party(sipherd: Sipherd) -> Iterator[Callable[[str], Party]]:
-    """Makes telephones that answer by themselves."""
+    """A factory of phones that respond automatically."""
     with ExitStack() as stack:
 
         def make(user: str) -> Party:
@@ -119,7 +119,7 @@ def party(sipherd: Sipherd) -> Iterator[Callable[[str], Party]]:
 
 @pytest.fixture
 def sipp(server: Server, tmp_path: Path) -> Iterator[Callable[..., Sipp]]:
-    """Starts SIPp on one of our scenarios; none outlives the test."""
+    """A factory that starts SIPp on a scenario and stops it after the test."""
     with ExitStack() as stack:
 
         def start(scenario: str, local: str = "127.0.0.1", **options: object) -> Sipp:
@@ -133,7 +133,7 @@ def sipp(server: Server, tmp_path: Path) -> Iterator[Callable[..., Sipp]]:
 
 @pytest.fixture
 def baresip(server: Server, tmp_path: Path) -> Iterator[Callable[..., Baresip]]:
-    """Starts softphones; none outlives the test."""
+    """A factory that starts softphones and stops them after the test."""
     with ExitStack() as stack:
 
         def start(user: str, **options: object) -> Baresip:

@@ -1,4 +1,4 @@
-"""The death of workers at a moment of a call."""
+"""Kills all workers at a chosen point in a call."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from loadtests.phones.wire import Packet
 
 
 class Death:
-    """The end of all workers when a party gets a request, such as "INVITE" or "NOTIFY 200 OK"."""
+    """Kills all workers when a party receives a request such as "INVITE" or "NOTIFY 200 OK"."""
 
     def __init__(self, server: Sipherd, party: Party, moment: str, what: str) -> None:
         self.server = server
@@ -20,12 +20,12 @@ class Death:
         setattr(party, moment, self.take)
 
     def take(self, got: Packet) -> None:
-        """Kill them at the first one."""
+        """Kill the workers at the first matching request."""
         if got.method == self.method and self.text in got.body and not self.killed:
             self.killed.extend(self.server.workers_alive())
             for pid in self.killed:
                 os.kill(pid, signal.SIGKILL)
 
     def wait(self) -> None:
-        """Until it has come: that request is noted before."""
+        """Wait until the workers have been killed, which happens after the request is recorded."""
         assert wait_until(lambda: self.killed, PATIENCE_S)

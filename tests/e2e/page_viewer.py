@@ -1,6 +1,6 @@
-"""Headless Chromium as somebody who looks at a page, types and presses buttons.
+"""Drives headless Chromium to view a page, type text and press keys.
 
-It is steered through a pipe by Chromium's own protocol, so nothing else is needed.
+It uses the DevTools protocol over a pipe, so no other package is needed.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ PATIENCE_S = 30.0
 
 
 class Viewer:
-    """One tab."""
+    """A headless Chromium with one tab."""
 
     def __init__(self, folder: Path) -> None:
         to_browser, self._write = os.pipe()
@@ -54,7 +54,7 @@ class Viewer:
         os.close(self._read)
 
     def tell(self, method: str, **params: Any) -> dict[str, Any]:
-        """One command of the protocol, and its result."""
+        """Send a DevTools protocol command and return its result."""
         number = next(self._numbers)
         command = {"id": number, "method": method, "params": params, **self._session}
         os.write(self._write, json.dumps(command).encode() + b"\0")
@@ -71,33 +71,33 @@ class Viewer:
                 return result
 
     def ask(self, expression: str) -> Any:
-        """What a line of JavaScript gives."""
+        """Evaluate a JavaScript expression and return its value."""
         given = {"expression": expression, "returnByValue": True, "awaitPromise": True}
         return self.tell("Runtime.evaluate", **given)["result"].get("value")
 
     def see(self, text: str) -> None:
-        """Wait until the page shows this."""
+        """Wait until the page shows `text`."""
         shown = f"(document.body?.innerText ?? '').includes({json.dumps(text)})"
         wait_for(lambda: self.ask(shown), PATIENCE_S)
 
     def open(self, url: str) -> None:
-        """Go to a page."""
+        """Navigate to a URL and wait until it has loaded."""
         self.tell("Page.navigate", url=url)
         wait_for(lambda: self.ask(f"document.readyState == 'complete' && location.href == '{url}'"))
 
     def type(self, text: str) -> None:
-        """Write where the keyboard is, and press Enter."""
+        """Type text into the focused element and press Enter."""
         self.tell("Input.insertText", text=text)
         self.press("Enter", 13, "\r")
 
     def press(self, key: str, code: int, text: str = "") -> None:
-        """One key."""
+        """Press and release one key."""
         what = {"key": key, "windowsVirtualKeyCode": code, "text": text}
         self.tell("Input.dispatchKeyEvent", type="keyDown", **what)
         self.tell("Input.dispatchKeyEvent", type="keyUp", **what)
 
     def look(self, width: int, height: int, scheme: str = "light") -> bytes:
-        """A picture of the page in a window of this width, PNG; it must not need scrolling."""
+        """Return a PNG screenshot at this size, asserting that there is no horizontal scrolling."""
         size = {"width": width, "height": height, "deviceScaleFactor": 1, "mobile": False}
         self.tell("Emulation.setDeviceMetricsOverride", **size)
         features = [{"name": "prefers-color-scheme", "value": scheme}]

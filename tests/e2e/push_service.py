@@ -1,4 +1,4 @@
-"""An app that pushes wake."""
+"""A mobile app that is woken by push notifications."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ TOPIC = "TEAM.org.example.voip"
 
 
 class App(StreamPhone):
-    """An app whose connection is closed while it sleeps."""
+    """A mobile app whose connection is closed while it is suspended."""
 
     def __init__(self, user: str, server: tuple[str, int], transport: str = "TCP") -> None:
         super().__init__(user, server, transport)
@@ -19,7 +19,7 @@ class App(StreamPhone):
         self.contact = f"<sip:{place};{push}>;+sip.pnsreg"
 
     def wake_up(self) -> str:
-        """REGISTER from a new port, and its answer. The call may be faster: it is kept."""
+        """Register from a new port and return the 200. An INVITE that arrives first is queued."""
         self.sock.close()
         self.connect()
         headers = f"Contact: {self.contact}\r\nExpires: 604800\r\n"
@@ -33,5 +33,5 @@ class App(StreamPhone):
         raise AssertionError(f"{self.user} has not been registered")
 
     def called(self) -> Packet:
-        """The INVITE; a REGISTER that was repeated for a busy worker has two answers."""
+        """Expect the INVITE, skipping a second 200 to a retransmitted REGISTER."""
         return self.expect(method="INVITE", skip=(100, 200))

@@ -1,4 +1,4 @@
-"""Runs SIPp with scenarios of loadtests/sipp and reads what its statistics file says."""
+"""Runs SIPp with the scenarios in loadtests/sipp and reads its statistics file."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ class Statistics:
     row: dict[str, str] = field(default_factory=dict, repr=False)
 
     def check(self, calls: int) -> Statistics:
-        """All `calls` succeeded, none failed, and SIPp itself was content."""
+        """Assert that all `calls` succeeded, none failed, and SIPp exited with status 0."""
         said = f"{self}\n{self.errors}"
         assert self.exit_status == 0, said
         assert (self.successful, self.failed) == (calls, 0), said
@@ -125,12 +125,12 @@ class Sipp:
         raise AssertionError(f"SIPp did not bind port {self.port}: {self.text('out')}")
 
     def text(self, kind: str) -> str:
-        """Contents of its output ("out") or error ("err") file."""
+        """Return the end of SIPp's output ("out") or error ("err") file."""
         path = Path(f"{self.stem}.{kind}")
         return path.read_text(errors="replace")[-3000:] if path.exists() else ""
 
     def wait(self) -> Statistics:
-        """Wait for the end, which `-timeout` bounds, and read the statistics."""
+        """Wait for SIPp to exit, at most for its `-timeout`, and return the statistics."""
         try:
             status = self.process.wait(self.timeout + 5)
         except subprocess.TimeoutExpired:
@@ -151,7 +151,7 @@ class Sipp:
         return found
 
     def stop(self) -> None:
-        """End it now, if it still runs."""
+        """Kill SIPp if it is still running."""
         if self.process.poll() is None:
             processes.kill_tree(self.process.pid)
             self.process.wait()

@@ -1,4 +1,4 @@
-"""A scripted telephone that keeps one connection: TCP, TLS or WebSocket."""
+"""A scripted phone with one TCP, TLS or WebSocket connection."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from proxy.streams.framing import Framer
 
 
 class StreamPhone(Phone):
-    """As Phone, over a connection that it opens; what it says of its own address is wrong."""
+    """A `Phone` that opens a connection and advertises an unreachable address."""
 
     def __init__(self, user: str, server: tuple[str, int], transport: str = "TCP") -> None:
         super().__init__(user, server)
@@ -28,7 +28,7 @@ class StreamPhone(Phone):
         self.connect()
 
     def connect(self) -> None:
-        """Open the connection, again if need be."""
+        """Open or reopen the connection."""
         self.sock = socket.create_connection(self.server, timeout=20)
         if self.transport in ("TLS", "WSS"):
             self.sock = trusting().wrap_socket(self.sock)
@@ -57,7 +57,7 @@ class StreamPhone(Phone):
         return self.waiting.popleft()
 
     def messages(self, data: bytes) -> list[bytes]:
-        """What becomes whole with this."""
+        """Return the messages that this data completes."""
         if self.ws is None:
             return self.framer.feed(data)
         self.ws.receive_data(data)

@@ -1,4 +1,4 @@
-"""Softphones and SIPp show who they are, to forked workers and a real database."""
+"""Digest authentication of softphones and SIPp, with forked workers and a real database."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ SETTINGS = (
 
 
 def add_users(server: Sipherd) -> None:
-    """Make the database of a server with these settings."""
+    """Create the server's subscriber database with the test users."""
     url = f"sqlite:///{server.config_path.parent}/users.db"
     create(url)
     for user in USERS:
@@ -50,7 +50,7 @@ def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Server]:
 
 @pytest.fixture
 def guesser(sipherd: Sipherd) -> Iterator[Line]:
-    """Makes lines of a user: `guesser("alice")`."""
+    """A factory of password-guessing phones: `guesser("alice")`."""
     with ExitStack() as stack:
 
         def make(user: str) -> Guesser:
@@ -59,7 +59,7 @@ def guesser(sipherd: Sipherd) -> Iterator[Line]:
         yield make
 
 
-def test_sipp_registers_with_the_password_and_not_without(
+def test_sipp_registers_only_with_correct_password(
     sipherd: Sipherd, sipp: Callable[..., Sipp]
 ) -> None:
     right = ("-au", "alice", "-ap", PASSWORD, "-auth_uri", "example.com")
@@ -81,7 +81,9 @@ def test_sipp_refreshes_and_unregisters_with_the_password(
     assert not sipherd.bindings().get("bob@example.com")
 
 
-def test_two_softphones_talk(sipherd: Sipherd, baresip: Callable[..., Baresip]) -> None:
+def test_authenticated_softphones_complete_a_call(
+    sipherd: Sipherd, baresip: Callable[..., Baresip]
+) -> None:
     alice = baresip("alice", tone=440.0, password=PASSWORD)
     bob = baresip("bob", tone=700.0, password=PASSWORD)
     alice.wait_registered()
@@ -91,7 +93,7 @@ def test_two_softphones_talk(sipherd: Sipherd, baresip: Callable[..., Baresip]) 
     assert sipherd.statistics("sipherd:")["sipherd:auth_accepted"] > before
 
 
-def test_a_softphone_logs_in_by_the_default_settings(tmp_path: Path) -> None:
+def test_softphone_authenticates_with_default_algorithms(tmp_path: Path) -> None:
     settings = SETTINGS.replace('algorithms = ["MD5"]\n', "")
     (tmp_path / "server").mkdir()
     server = Sipherd(tmp_path / "server", settings=settings)
@@ -102,19 +104,19 @@ def test_a_softphone_logs_in_by_the_default_settings(tmp_path: Path) -> None:
         alice.wait_registered()
 
 
-def test_a_softphone_with_a_wrong_password(baresip: Callable[..., Baresip]) -> None:
+def test_softphone_with_wrong_password_gets_401(baresip: Callable[..., Baresip]) -> None:
     mallory = baresip("alice", password="guess")
     assert wait_until(lambda: "401 Unauthorized" in mallory.output, 20)
 
 
-def test_five_hundred_wrong_passwords(guesser: Line) -> None:
+def test_500_wrong_passwords_are_all_rejected(guesser: Line) -> None:
     guessers = [guesser(user) for user in ("alice", "bob", "nobody", "somebody")]
     statuses = {guessers[n % 4].guess(f"guess {n}", n) for n in range(500)}
     assert statuses == {401}
 
 
-def test_a_replay_is_refused_by_whichever_worker_it_meets(sipherd: Sipherd, guesser: Line) -> None:
-    """The credentials of a REGISTER, sent again under other Call-IDs, which other workers own."""
+def test_replayed_credentials_are_rejected_by_every_worker(sipherd: Sipherd, guesser: Line) -> None:
+    """The credentials are replayed with other Call-IDs, which other workers own."""
     alice = guesser("alice")
     assert alice.guess(PASSWORD, 0) == 200
     replays = [guesser("alice").present(alice.last_line) for _ in range(12)]
@@ -122,7 +124,7 @@ def test_a_replay_is_refused_by_whichever_worker_it_meets(sipherd: Sipherd, gues
     assert sipherd.statistics("sipherd:")["sipherd:auth_replays"] >= 12
 
 
-def test_while_the_database_hangs_the_known_go_on_and_the_unknown_get_503(
+def test_hung_database_serves_cached_users_and_gives_others_503(
     sipherd: Sipherd, guesser: Line
 ) -> None:
     known, stranger = guesser("alice"), guesser("carol")

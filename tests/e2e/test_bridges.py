@@ -1,4 +1,4 @@
-"""OpenSIPS' b2b_* commands, by which an operator moves the sides of a call."""
+"""OpenSIPS-compatible b2b_* commands, which bridge a call leg to another party."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Sipherd]:
 
 @pytest.fixture
 def phones(party) -> Callable[[str], list[Party]]:
-    """Three registered telephones."""
+    """A factory of three registered phones."""
 
     def make(mark: str) -> list[Party]:
         made = [party(name + mark) for name in ("ann", "bob", "c")]
@@ -37,7 +37,7 @@ def phones(party) -> Callable[[str], list[Party]]:
 
 @pytest.fixture
 def talking(phones) -> Callable[[str], tuple[list[Party], Dialog]]:
-    """The same, and the first one has called the second."""
+    """A factory of three registered phones, with a call from the first to the second."""
 
     def make(mark: str) -> tuple[list[Party], Dialog]:
         made = phones(mark)
@@ -55,12 +55,12 @@ def end(server: Sipherd, call: str) -> None:
 
 
 def session(server: Sipherd, party: Party) -> dict:
-    """What b2b_list says of who talks to somebody."""
+    """Return the b2b_list entry of the session that includes a party."""
     found = server.ctl("b2b_list")["Tuples"]
     return next(each for each in found if party.user in str(each["BRIDGE_ENTITIES"]))
 
 
-def test_a_side_is_moved_and_moved_again(sipherd, talking):
+def test_leg_can_be_bridged_repeatedly(sipherd, talking):
     (ann, bob, carl), ours = talking("-again")
     bridge(sipherd, ours.call_id, f"sip:{carl.user}@example.com")
     carl.expect("INVITE", "m=audio")
@@ -76,7 +76,7 @@ def test_a_side_is_moved_and_moved_again(sipherd, talking):
     assert (shown["state"], first["type"], second["type"]) == (4, 0, 1)
     assert (first["key"], second["key"]) == (second["peer"], first["peer"])
 
-    # Now Carl stays, and Ann is the one who leaves.
+    # Now Carl stays in the call and Ann is replaced.
     (dora, emil, _), theirs = talking("-other")
     bridge(sipherd, shown["key"], f"sip:{dora.user}@example.com", flag=1)
     dora.expect("ACK", "m=audio")
@@ -86,10 +86,10 @@ def test_a_side_is_moved_and_moved_again(sipherd, talking):
     end(sipherd, session(sipherd, carl)["key"])
     dora.expect("BYE")
     carl.expect("BYE")
-    dora.reach(theirs, emil)  # her other call goes on
+    dora.reach(theirs, emil)  # Dora's other call continues
 
 
-def test_both_talk_on_if_nobody_answers(sipherd, talking):
+def test_original_call_continues_if_bridge_target_fails(sipherd, talking):
     (ann, bob, _), ours = talking("-alone")
     bridge(sipherd, ours.call_id, "sip:nobody@example.com")
     assert wait_until(lambda: not sipherd.ctl("b2b_list")["Tuples"], 10.0)
@@ -97,7 +97,7 @@ def test_both_talk_on_if_nobody_answers(sipherd, talking):
     assert not ann.asked("BYE") + bob.asked("BYE")
 
 
-def test_who_rings_is_left_alone_when_the_call_ends(sipherd, talking):
+def test_ringing_bridge_target_is_cancelled_when_call_ends(sipherd, talking):
     (ann, bob, _), ours = talking("-early")
     with Phone("dora", (sipherd.host, sipherd.port)) as dora:
         dora.register()
@@ -112,7 +112,7 @@ def test_who_rings_is_left_alone_when_the_call_ends(sipherd, talking):
     bob.expect("BYE")
 
 
-def test_what_makes_no_sense_is_refused(sipherd, talking):
+def test_invalid_bridge_parameters_are_rejected(sipherd, talking):
     _, ours = talking("-refused")
     for uri in ("carl", "tel:123", "sip:carl@example.com\r\nX: y", "sip:c@example.com?Replaces=1"):
         with pytest.raises(ServerFailed, match="Invalid uri"):
@@ -130,7 +130,7 @@ def connect(server: Sipherd, first: Party, second: Party) -> None:
     assert server.ctl("b2b_trigger_scenario", **params, context=["ticket=17"]) == "OK"
 
 
-# The first party is called and waits; then the second one is, and who waits gets its offer.
+# The first party is called and waits; then the second is called and the first gets its offer.
 STARTS = [
     ("ann", "before", "INVITE"),
     ("ann", "after", "INVITE"),
@@ -145,12 +145,12 @@ STARTS = [
 
 
 @pytest.mark.parametrize(("who", "moment", "what"), STARTS)
-def test_two_are_connected(sipherd, phones, who, moment, what):
-    """Also if all workers are killed at one moment."""
+def test_trigger_scenario_connects_two_parties(sipherd, phones, who, moment, what):
+    """The parties are connected even if all workers are killed at any one step."""
     ann, _, carl = phones(f"-start-{STARTS.index((who, moment, what))}")
     death = Death(sipherd, ann if who == "ann" else carl, moment, what) if moment else None
     connect(sipherd, ann, carl)
-    called = carl.expect("INVITE", "m=audio")  # with what ann has said
+    called = carl.expect("INVITE", "m=audio")  # with Ann's SDP
     assert called.get("From").startswith(f'"Ann" <sip:{ann.user}@example.com>')
     carl.expect("ACK")
     if death is not None:
@@ -160,7 +160,7 @@ def test_two_are_connected(sipherd, phones, who, moment, what):
     assert [len(each.asked("INVITE")) for each in (ann, carl)] == [2, 1]
 
 
-def test_who_waits_is_let_go_if_the_other_one_does_not_answer(sipherd, phones):
+def test_first_party_gets_bye_if_second_party_fails(sipherd, phones):
     ann, *_ = phones("-waits")
     first, second = f"ann,sip:{ann.user}@example.com", "nobody,sip:nobody@example.com"
     params = {"scenario_id": "desk", "entity1": first, "entity2": second}
@@ -170,18 +170,18 @@ def test_who_waits_is_let_go_if_the_other_one_does_not_answer(sipherd, phones):
 
 
 STEPS = [
-    ("c", "before", "INVITE"),  # the new party is called,
-    ("c", "after", "INVITE"),  # has answered;
-    ("ann", "before", "INVITE"),  # who is moved gets the offer,
-    ("ann", "after", "INVITE"),  # has answered;
-    ("c", "before", "ACK"),  # both are joined,
-    ("bob", "before", "BYE"),  # and the other one leaves
+    ("c", "before", "INVITE"),  # the new party is called
+    ("c", "after", "INVITE"),  # the new party has answered
+    ("ann", "before", "INVITE"),  # the remaining party gets the offer
+    ("ann", "after", "INVITE"),  # the remaining party has answered
+    ("c", "before", "ACK"),  # the legs are bridged
+    ("bob", "before", "BYE"),  # the replaced party gets a BYE
 ]
 
 
 @pytest.mark.parametrize(("who", "moment", "what"), STEPS)
-def test_the_next_worker_goes_on(sipherd, talking, who, moment, what):
-    """All workers are killed at one moment."""
+def test_bridging_survives_worker_crash_at_each_step(sipherd, talking, who, moment, what):
+    """All workers are killed at the given step."""
     parties, ours = talking(f"-{STEPS.index((who, moment, what))}")
     ann, bob, carl = parties
     death = Death(sipherd, parties[["ann", "bob", "c"].index(who)], moment, what)

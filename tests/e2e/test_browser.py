@@ -1,4 +1,4 @@
-"""A browser calls a telephone on UDP, and is called."""
+"""Calls in both directions between a WebRTC browser and a UDP phone."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ pytestmark = [
     pytest.mark.skipif(not is_there(), reason="needs chromium and npm"),
 ]
 FINGERPRINT = ":".join(["AB"] * 32)
-# What a browser wants of the other side; sound would need a media relay.
+# The minimal SDP that a browser accepts; real audio would need a media relay.
 SDP = (
     "v=0\r\no=- 1 1 IN IP4 127.0.0.1\r\ns=-\r\nt=0 0\r\nm=audio 9 UDP/TLS/RTP/SAVPF 0\r\n"
     "c=IN IP4 127.0.0.1\r\na=ice-ufrag:abcd\r\na=ice-pwd:abcdefghijklmnopqrstuvwx\r\n"
@@ -30,7 +30,7 @@ def sdp(setup: str, mid: str = "0") -> str:
     return SDP.replace("SETUP", setup).replace("MID", mid)
 
 
-def test_calls_both_ways(tmp_path):
+def test_browser_and_udp_phone_call_each_other(tmp_path):
     port = free_port()
     path, key = certificate(tmp_path, "sip.test")
     settings = f'[tls]\ncertificate = "{path}"\nkey = "{key}"\n'

@@ -1,4 +1,4 @@
-"""Carriers played by SIPp: whatever is wrong with the first one, the second one gets the call."""
+"""Gateway failover with SIPp carriers: the second gets the call if the first one fails."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ probe = 0
 
 
 class Carriers:
-    """The ports of the first carriers, by what is wrong with each, and of the second one."""
+    """The ports of the primary carriers, one per kind of fault, and of the backup carrier."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
@@ -48,7 +48,7 @@ class Carriers:
         self.south = free_port()
 
     def settings(self) -> str:
-        """What the server knows of them; nobody answers its questions for names."""
+        """Return the gateway settings, with a DNS server that never responds."""
         script = self.folder / "carriers.py"
         script.write_text(POLICY)
         places = {name: f"127.0.0.1:{port}" for name, port in self.north.items()}
@@ -68,7 +68,7 @@ def server(carriers: Carriers, tmp_path_factory: pytest.TempPathFactory) -> Iter
     yield from run_server(tmp_path_factory.mktemp("server"), settings=carriers.settings())
 
 
-def test_the_next_one_gets_the_call(server, carriers, tmp_path):
+def test_call_fails_over_to_next_carrier(server, carriers, tmp_path):
     to = f"{server.host}:{server.port}"
     south = Sipp(tmp_path, "uas", to, calls=4, port=carriers.south)
     frozen = Sipp(tmp_path, "uas", to, port=carriers.north["frozen"])
@@ -77,7 +77,7 @@ def test_the_next_one_gets_the_call(server, carriers, tmp_path):
         for each in (south, frozen, busy):
             each.wait_listening()
         os.kill(frozen.process.pid, signal.SIGSTOP)
-        # The setting promises three seconds; timer B would take 32.
+        # The response timeout is set to three seconds; timer B would take 32.
         callers = [Sipp(tmp_path, "uac", to, user=name, timeout=15) for name in FAULTS[:4]]
         for caller in callers:
             caller.wait().check(1)
@@ -88,7 +88,7 @@ def test_the_next_one_gets_the_call(server, carriers, tmp_path):
             each.stop()
 
 
-def test_a_call_that_has_rung_is_for_nobody_else(server, carriers, tmp_path):
+def test_no_failover_after_ringing(server, carriers, tmp_path):
     to = f"{server.host}:{server.port}"
     options = ("-d", "2000")
     north = Sipp(tmp_path, "uas_no_answer", to, port=carriers.north["ringing"], options=options)

@@ -1,4 +1,4 @@
-"""`sipherd ctl` on what telephones registered."""
+"""`sipherd ctl` commands on the bindings of registered phones."""
 
 from __future__ import annotations
 
@@ -13,13 +13,13 @@ pytestmark = pytest.mark.ours
 
 
 def ctl(server: Sipherd, method: str, *words: str) -> Any:
-    """What the command prints."""
+    """Run `sipherd ctl` and return its parsed JSON output."""
     done = server.run_command("ctl", "-c", str(server.config_path), method, *words)
     assert done.returncode == 0, done.stdout + done.stderr
     return json.loads(done.stdout)
 
 
-def test_dump_and_show_what_a_phone_registered(sipherd, phone):
+def test_ul_dump_and_ul_show_contact_list_binding(sipherd, phone):
     carol = phone("carol")
     carol.register(1800, contact=f"{carol.contact};q=0.7")
     table = ctl(sipherd, "ul_dump")["Domains"][0]
@@ -95,7 +95,7 @@ def test_processes_and_version(sipherd):
     assert "sec" in ctl(sipherd, "uptime")["Up time"]
 
 
-def test_unknown_method_is_a_sentence(sipherd):
+def test_unknown_method_prints_error_without_traceback(sipherd):
     done = sipherd.run_command("ctl", "-c", str(sipherd.config_path), "no_such_method")
     assert done.returncode == 1
     assert "Traceback" not in done.stdout + done.stderr

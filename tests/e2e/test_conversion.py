@@ -1,4 +1,4 @@
-"""Kamailio with its default script, and this server with what `sipherd convert` makes of it."""
+"""Compares Kamailio's default script with its `sipherd convert` translation."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ pytestmark = [
 
 
 @pytest.mark.parametrize("names", [(), PASSWORDS], ids=["open", "passwords"])
-def test_both_do_the_same(names, tmp_path, capsys):
+def test_converted_default_script_behaves_like_kamailio(names, tmp_path, capsys):
     status = run(SCRIPT, tmp_path, list(names), "kamailio")
     said = capsys.readouterr().out
     assert "same     first call: bob < INVITE sip:bob@10.77.0.2:5060" in said

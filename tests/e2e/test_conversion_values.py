@@ -1,4 +1,4 @@
-"""What expressions of a script give: asked of Kamailio itself and of their conversion."""
+"""Compares the values of script expressions in Kamailio and after conversion."""
 
 from __future__ import annotations
 
@@ -105,7 +105,7 @@ CASES = [
 
 
 def script(port: int) -> str:
-    """All cases as routes, which a header names."""
+    """Return a Kamailio script with one route per case, selected by the X-Case header."""
     calls = "".join(f'if ($hdr(X-Case) == "{at}") route(CASE_{at});\n' for at in range(len(CASES)))
     routes = "".join(
         f'route[CASE_{at}] {{\n$var(out) = "no";\n{case}\n'
@@ -122,7 +122,7 @@ def script(port: int) -> str:
 
 
 def message(at: int, port: int) -> bytes:
-    """The request for a case."""
+    """Build the request for a case."""
     lines = [
         "MESSAGE sip:0049301@example.com:5070;transport=udp SIP/2.0",
         f"Via: SIP/2.0/UDP 127.0.0.1:{port};branch=z9hG4bK-case-{at}",
@@ -157,7 +157,7 @@ def kamailio(tmp_path_factory) -> Iterator[tuple[Path, int, socket.socket]]:
         phone.bind(("127.0.0.1", 0))
         phone.settimeout(1)
         try:
-            for _ in range(30):  # until it is up
+            for _ in range(30):  # wait for Kamailio to start
                 phone.sendto(message(0, phone.getsockname()[1]), ("127.0.0.1", port))
                 try:
                     phone.recv(65_535)
@@ -170,7 +170,7 @@ def kamailio(tmp_path_factory) -> Iterator[tuple[Path, int, socket.socket]]:
             server.terminate()
 
 
-def test_each_value_is_what_kamailio_says(kamailio):
+def test_converted_expressions_match_kamailio(kamailio):
     file, port, phone = kamailio
     made = convert(file, {})
     for name, text in made.files.items():

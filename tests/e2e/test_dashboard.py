@@ -1,4 +1,4 @@
-"""Prometheus reads two nodes under calls, and has something to draw for each panel of Grafana."""
+"""Prometheus scrapes two nodes during calls and has data for every Grafana panel."""
 
 from __future__ import annotations
 
@@ -64,7 +64,7 @@ VARIABLES = {"$instance": ".*", "$__rate_interval": "1m"}
 
 
 class Prometheus:
-    """One that reads these addresses."""
+    """A Prometheus server that scrapes the given targets."""
 
     def __init__(self, folder: Path, targets: list[str]) -> None:
         self.address = f"127.0.0.1:{free_port()}"
@@ -77,13 +77,13 @@ class Prometheus:
             )
 
     def ask(self, expression: str, at: float = 0.0) -> list[dict[str, Any]]:
-        """The series that this gives now, or gave then, each with its labels and a number."""
+        """Run a query, now or at time `at`, and return each series' labels and value."""
         query = urlencode({"query": expression, "time": at or time.time()})
         url = f"http://{self.address}/api/v1/query?{query}"
         try:
             with urllib.request.urlopen(url, timeout=20) as answer:
                 found = json.load(answer)["data"]["result"]
-        except OSError:  # it has just been started
+        except OSError:  # still starting
             return []
         return [each["metric"] | {"value": float(each["value"][1])} for each in found]
 
@@ -93,7 +93,7 @@ class Prometheus:
 
 
 class Place:
-    """Two nodes, a carrier, and who watches them."""
+    """Two nodes, a carrier, a caller and a Prometheus server."""
 
     def __init__(self, folder: Path, stack: ExitStack) -> None:
         script = folder / "policy.py"
@@ -115,7 +115,7 @@ class Place:
         self.carrier.server = self.caller.server
 
     def call(self, refusal: int = 0) -> None:
-        """A call that the carrier answers or refuses; a second one meanwhile is refused here."""
+        """Make a call that the carrier answers or rejects; a concurrent second call gets 486."""
         caller, carrier = self.caller, self.carrier
         invite = caller.invite("4930111")
         caller.send(invite)
@@ -141,7 +141,7 @@ def place(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Place]:
 
 
 def panels() -> dict[str, list[str]]:
-    """What each panel asks, with the variables that Grafana puts in."""
+    """Return each panel's queries, with Grafana's variables substituted."""
     found = {}
     for panel in json.loads((ROOT / "conf" / "grafana.json").read_text())["panels"]:
         asked = [target["expr"] for target in panel["targets"]]
@@ -151,14 +151,14 @@ def panels() -> dict[str, list[str]]:
     return found
 
 
-def test_each_panel_has_something_to_draw(place):
+def test_every_grafana_panel_has_data(place):
     ask = place.prometheus.ask
     wait_for(lambda: len(ask("count_over_time(sipherd_peer_up[1m]) > 1")) == 2)
-    for round in (1, 2):  # what has just begun to count has not risen yet
+    for round in (1, 2):  # a new counter needs a second value to show an increase
         place.call()
         place.call(refusal=403)
         wait_for(lambda: ask(f"sipherd_gateway_attempts_total == {2 * round}"))  # noqa: B023
-    # A scrape that comes late leaves a gap: all panels show one moment that has none.
+    # A late scrape leaves a gap, so all panels are queried at one time without a gap.
     whole = "count(sipherd_gateway_attempts_total == 4) and sum(up) == 2"
     ask = partial(ask, at=wait_for(lambda: ask(whole, at := time.time() - 1) and at))
     drawn = {title: [ask(each) for each in asked] for title, asked in panels().items()}

@@ -12,11 +12,11 @@ import pytest
 from loadtests.nodes.servers import ROOT, json_line
 
 pytestmark = pytest.mark.ours
-PATIENCE_S = 600  # a bound, not a bar
+PATIENCE_S = 600  # a safety timeout, not a performance target
 
 
 def run(script: str, *options: object) -> dict[str, Any]:
-    """One load script; its report, when it is content."""
+    """Run a load test, assert that it passes, and return its report."""
     done = subprocess.run(
         [sys.executable, "-m", f"loadtests.{script}", *map(str, options)],
         cwd=ROOT,
@@ -31,13 +31,13 @@ def run(script: str, *options: object) -> dict[str, Any]:
     return report
 
 
-def test_ten_thousand_mutants():
+def test_server_survives_10000_mutated_messages():
     report = run("reliability.mutate", "--count", 10_000, "--rest", 0, "--seed", 1)
     assert report["sent"] >= 10_000
     assert report["log_bytes"] < 1_000_000, "one line per event, limited per cause"
 
 
-def test_calls_of_the_system_that_fail_end_nothing():
+def test_server_survives_failing_system_calls():
     report = run("reliability.failing_calls", "--sample", 15, "--seed", 2)
     assert report["failed_calls"] >= 5
 
@@ -49,14 +49,14 @@ def test_warm_restart_of_five_thousand_phones():
 CALLS = "caller,callee,forever,busy,decline,gone,cancel"
 
 
-def test_every_call_is_recorded_once_and_nothing_is_left():
+def test_every_call_has_one_cdr_and_no_dialog_is_left():
     options = ("--calls", 100, "--rate", 50, "--lifetime", 5, "--spread", 1, "--seed", 1)
     report = run("reliability.calls", *options, "--endings", CALLS, "--kills", 6)
     assert report["kills"] == 6
     assert report["records"] == 100
 
 
-def test_eighty_processes_of_every_kind_die_and_nothing_is_lost():
+def test_killing_80_processes_of_all_roles_loses_nothing():
     load = ("--phones", 100, "--background", 300, "--calls-per-second", 10, "--seed", 1)
     report = run("reliability.kill_storm", "--roles", "all", "--kills", 80, "--pause", 0.2, *load)
     assert len(report["kills_by_role"]) >= 5
@@ -65,7 +65,7 @@ def test_eighty_processes_of_every_kind_die_and_nothing_is_lost():
     assert report["on_other_node"]["confirmed"] == report["in_database"]["confirmed"] > 20
 
 
-def test_a_killed_supervisor_is_started_again():
+def test_restart_after_killed_supervisor_keeps_bindings():
     options = ("--phones", 2_000, "--how", "supervisor", "--times", 1, "--limit", 30)
     report = run("reliability.warm_restart", *options)
     assert report["meanwhile"]["done"] > 20
@@ -84,7 +84,7 @@ def test_an_upgrade_under_load():
     assert report["registrations"] > 50
 
 
-def test_an_avalanche_of_two_thousand():
+def test_registration_avalanche_of_2000_phones():
     report = run("speed.avalanche", "--phones", 2_000, "--seconds", 2)
     assert report["challenged"] >= 2_000
 
@@ -96,8 +96,9 @@ def test_a_short_soak():
     assert report["samples"] > 1
 
 
-def test_twice_too_much_costs_no_call_that_has_begun():
-    load = ("--seconds", 3, "--rate", 6_000, "--policy-us", 300)  # one core does 3,000
+def test_double_overload_drops_no_established_call():
+    # one core handles 3,000 per second
+    load = ("--seconds", 3, "--rate", 6_000, "--policy-us", 300)
     report = run("speed.overload", *load, "--untimed", "--least", 100)
     assert report["byes"] > 100
     assert report["refreshes"] > 100

@@ -13,7 +13,7 @@ MakePhone = Callable[..., Phone]
 
 
 def registered_pair(phone: MakePhone, local: str = "127.0.0.1") -> tuple[Phone, Phone]:
-    """A caller, and a callee whose binding is there."""
+    """Return a caller and a registered callee."""
     alice, bob = phone("alice", local), phone("bob", local)
     bob.register(0, contact="*")
     bob.register()
@@ -56,10 +56,10 @@ def test_retransmitted_invite_is_absorbed(phone):
     received = bob.expect(method="INVITE")
     bob.respond(received, 180, "Ringing")
     alice.expect(180, "INVITE")
-    bob.forget_the_rest()  # timer A, where this took long
+    bob.forget_the_rest()  # discard timer A retransmissions on a slow machine
     for _ in range(3):
         alice.send(invite)
-        alice.expect(180, "INVITE")  # the last provisional, again (§17.2.1)
+        alice.expect(180, "INVITE")  # the last provisional response is resent (§17.2.1)
     bob.expect_nothing(0.3)
     bob.respond(received, 486, "Busy Here")
     final = alice.expect(486, "INVITE")
@@ -70,8 +70,8 @@ def test_retransmitted_invite_is_absorbed(phone):
     bob.expect_nothing(0.3)
 
 
-def test_silent_callee_gets_the_invite_again(phone):
-    """Timer A of the client transaction, until something comes back; when: tests/scenarios."""
+def test_invite_is_retransmitted_until_callee_responds(phone):
+    """Timer A of the client transaction; tests/scenarios checks the exact timing."""
     alice, bob = registered_pair(phone)
     invite = alice.invite("bob")
     alice.send(invite)
@@ -89,8 +89,8 @@ def test_silent_callee_gets_the_invite_again(phone):
     bob.expect(method="ACK")
 
 
-def test_answer_is_forwarded_each_time_until_the_ack(phone):
-    """2xx retransmissions are the endpoints' business: each one passes (RFC 6026)."""
+def test_2xx_retransmissions_are_forwarded(phone):
+    """2xx retransmissions are end-to-end, so each one is forwarded (RFC 6026)."""
     alice, bob = registered_pair(phone)
     invite = alice.invite("bob")
     alice.send(invite)
@@ -118,7 +118,7 @@ def test_cancel_before_ringing_waits_for_a_provisional(phone):
     alice.ack_failure(invite, alice.expect(487, "INVITE", skip=(100, 180)))
 
 
-def test_two_contacts_ring_and_the_loser_is_cancelled(phone):
+def test_parallel_fork_cancels_unanswered_branch(phone):
     alice, desk = registered_pair(phone)
     mobile = phone("bob")
     mobile.register(call_id="the-mobile")
@@ -142,7 +142,7 @@ def test_two_contacts_ring_and_the_loser_is_cancelled(phone):
     mobile.register(0, call_id="the-mobile")
 
 
-def test_too_many_hops(phone):
+def test_max_forwards_zero_gets_483(phone):
     alice = phone("alice")
     alice.send(
         alice.request("OPTIONS", "sip:bob@example.com").replace("Forwards: 70", "Forwards: 0")
@@ -150,7 +150,7 @@ def test_too_many_hops(phone):
     alice.expect(483, "OPTIONS")
 
 
-def test_unregister_takes_the_binding_away(phone):
+def test_unregister_removes_binding(phone):
     alice, bob = registered_pair(phone)
     bob.register(0)
     invite = alice.invite("bob")
@@ -159,16 +159,16 @@ def test_unregister_takes_the_binding_away(phone):
     bob.expect_nothing(0.2)
 
 
-# -- What telephones send besides SIP must be cheap, and must not fill the log --------------------
+# -- Non-SIP traffic from phones must be cheap and must not fill the log --------------------------
 
 
 STUN_COOKIE = 0x2112A442
 
 
 def answers_options(phone: Phone) -> list[bytes]:
-    """A good request is answered: the server has dealt with all that came before it.
+    """Send OPTIONS, expect 200, and return the non-SIP datagrams received before it.
 
-    What it has said to that, which was no SIP.
+    The 200 shows that the server has processed everything sent earlier.
     """
     phone.send(phone.request("OPTIONS"))
     said = []
@@ -180,11 +180,11 @@ def answers_options(phone: Phone) -> list[bytes]:
 
 
 def all_said(phone: Phone) -> list[bytes]:
-    """The same, with what comes a moment later; by then the log has its lines as well."""
+    """Return the non-SIP replies including late ones; by then the log is complete too."""
     return [*answers_options(phone), *iter(lambda: phone.receive_raw(0.3), None)]
 
 
-def test_options_is_answered(phone):
+def test_options_gets_200(phone):
     for local in ("127.0.0.1", "::1"):
         caller = phone("pinger", local)
         caller.send(caller.request("OPTIONS"))
@@ -194,7 +194,7 @@ def test_options_is_answered(phone):
         assert f";rport={caller.address.rpartition(':')[2]}" in answer.get("Via")
 
 
-def test_crlf_keepalives_leave_no_line_in_the_log(server, phone):
+def test_crlf_keepalives_are_not_logged(server, phone):
     alice = phone("alice")
     answers_options(alice)
     before = server.log
@@ -221,7 +221,7 @@ def test_stun_binding_is_answered_or_ignored(server, phone):
 
 
 def mapped_address(answer: bytes) -> tuple[str, int]:
-    """The XOR-MAPPED-ADDRESS of a binding response (RFC 5389 §15.2)."""
+    """Return the XOR-MAPPED-ADDRESS of a STUN binding response (RFC 5389 §15.2)."""
     offset = 20
     while offset < len(answer):
         kind, length = struct.unpack_from("!HH", answer, offset)
@@ -234,7 +234,7 @@ def mapped_address(answer: bytes) -> tuple[str, int]:
     raise AssertionError(f"no XOR-MAPPED-ADDRESS in {answer!r}")
 
 
-def test_truncated_stun_is_survived(phone):
+def test_server_survives_truncated_stun(phone):
     alice = phone("alice")
     for length in range(21):
         alice.send((struct.pack("!HHI", 1, 0, STUN_COOKIE) + bytes(range(12)))[:length])

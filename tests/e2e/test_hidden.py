@@ -1,4 +1,4 @@
-"""Telephones that see the server alone: they talk, and one brings the other to a third."""
+"""Calls and transfers with topology hiding and in B2BUA mode."""
 
 from __future__ import annotations
 
@@ -37,14 +37,14 @@ KINDS = {
 
 
 def server_that(hides: str, settings: str, folder: Path) -> Sipherd:
-    """A server that hides telephones from each other."""
+    """Create a server whose policy calls the given topology hiding method."""
     (folder / "policy.py").write_text(POLICY.replace("HIDE", hides))
     return Sipherd(folder, settings=settings)
 
 
 @pytest.fixture(params=KINDS)
 def start(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Callable[..., Baresip]]:
-    """Starts softphones of such a server."""
+    """A factory of registered softphones, for each kind of topology hiding."""
     with ExitStack() as stack:
         server = stack.enter_context(server_that(*KINDS[request.param], tmp_path))
 
@@ -82,8 +82,8 @@ MOMENTS = [("before", "INVITE"), ("after", "INVITE"), ("before", "ACK")]
 
 
 @pytest.mark.parametrize(("moment", "method"), MOMENTS)
-def test_any_worker_goes_on(tmp_path: Path, moment: str, method: str) -> None:
-    """All are killed while a call is set up between whose sides the server stands."""
+def test_b2bua_call_setup_survives_worker_crash(tmp_path: Path, moment: str, method: str) -> None:
+    """All workers are killed while a call is being set up in B2BUA mode."""
     with ExitStack() as stack:
         server = stack.enter_context(server_that(*KINDS["between"], tmp_path))
         ann, bob = (Party(name, Switch((server.host, server.port))) for name in ("ann", "bob"))
@@ -102,7 +102,7 @@ def test_any_worker_goes_on(tmp_path: Path, moment: str, method: str) -> None:
         bob.hang_up(his, ann)
 
 
-def test_answers_of_joined_calls_find_who_has_asked_at_another_worker():
-    """Whoever has been consulted is in a call of his own, which half of the times has another."""
+def test_bridged_responses_reach_requester_on_another_worker():
+    """The transfer target has its own dialog, which half the time belongs to another worker."""
     options = ("--calls", 12, "--rate", 12, "--kills", 0, "--pause", 0.1, "--way", "between")
     assert run("reliability.transfers", *options, "--stories", "consulted")["records"] == 24

@@ -1,4 +1,4 @@
-"""A request too large for one packet goes by TCP, and by UDP to carriers that have nothing else."""
+"""Large requests are sent over TCP, with fallback to UDP for carriers without TCP."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def first_bytes(listener: socket.socket) -> Packet:
         return Packet(connection.recv(65_535))
 
 
-def test_by_tcp_where_the_next_hop_takes_it(server):
+def test_large_request_is_sent_over_tcp(server):
     port = free_port()
     with (
         socket.create_server(("127.0.0.1", port)) as carrier,
@@ -45,7 +45,7 @@ def test_by_tcp_where_the_next_hop_takes_it(server):
         assert got.get("Via").startswith("SIP/2.0/TCP")
 
 
-def test_by_udp_up_to_the_limit(server):
+def test_request_within_size_limit_stays_on_udp(server):
     with (
         Phone("carrier", (server.host, server.port)) as carrier,
         socket.create_server(carrier.sock.getsockname()) as listener,
@@ -56,11 +56,11 @@ def test_by_udp_up_to_the_limit(server):
         carrier.respond(carrier.expect(method="INVITE"), 486, "Busy Here")
         assert caller.expect(486, "INVITE")
         listener.setblocking(False)
-        with pytest.raises(BlockingIOError):  # nor was it tried by TCP before
+        with pytest.raises(BlockingIOError):  # TCP was not tried first either
             listener.accept()
 
 
-def test_by_udp_to_whom_has_nothing_else(server):
+def test_large_request_falls_back_to_udp_without_tcp(server):
     with (
         Phone("carrier", (server.host, server.port)) as carrier,
         Phone("caller", (server.host, server.port)) as caller,

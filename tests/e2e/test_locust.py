@@ -1,4 +1,4 @@
-"""The telephones of `loadtests/locustfile.py` against a real server: nothing fails."""
+"""The Locust scenarios run against a real server without failures."""
 
 import csv
 import os
@@ -10,7 +10,7 @@ import pytest
 
 from loadtests.nodes.servers import ROOT
 
-# Not even imported here: locust replaces the sockets of the process that it is in.
+# Not imported here, because Locust monkey-patches the sockets of its process.
 pytestmark = pytest.mark.skipif(
     find_spec("locust") is None, reason="needs locust: pip install 'sipherd[load]'"
 )

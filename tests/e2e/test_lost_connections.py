@@ -1,4 +1,4 @@
-"""Phones that lose their connection in a call and come back by another one."""
+"""Phones that lose their TCP connection during a call and reconnect."""
 
 from __future__ import annotations
 
@@ -27,15 +27,15 @@ def server(
 
 
 def come_back(phone: StreamPhone) -> None:
-    """Lose the connection, and register by a new one."""
+    """Close the connection, reconnect and register again."""
     phone.sock.close()
     phone.connect()
     phone.register()
 
 
 def lose(lost: str, node: Sipherd, caller: StreamPhone, callee: StreamPhone) -> None:
-    """One phone loses its connection and comes back; or both, for the server is another one."""
-    if lost == "server":  # as for phones when another machine takes its address over
+    """Reconnect the caller or the callee, or restart the server and reconnect both."""
+    if lost == "server":  # to the phones this looks like a virtual IP failover
         node.kill_everything()
         node.start()
     for name, phone in (("caller", caller), ("callee", callee)):
@@ -45,9 +45,7 @@ def lose(lost: str, node: Sipherd, caller: StreamPhone, callee: StreamPhone) -> 
 
 @pytest.mark.parametrize("lost", ["caller", "callee", "server"])
 @pytest.mark.parametrize("ends", ["caller", "callee"])
-def test_a_hangup_reaches_a_phone_that_came_back(
-    server: tuple[Sipherd, int], lost: str, ends: str
-) -> None:
+def test_bye_reaches_reconnected_phone(server: tuple[Sipherd, int], lost: str, ends: str) -> None:
     node, port = server
     with (
         StreamPhone(f"{lost}-{ends}-caller", ("127.0.0.1", port)) as caller,
@@ -61,7 +59,9 @@ def test_a_hangup_reaches_a_phone_that_came_back(
 
 
 @pytest.mark.parametrize("lost", ["caller", "callee", "server"])
-def test_so_does_one_by_the_server(server: tuple[Sipherd, int], lost: str) -> None:
+def test_server_generated_bye_reaches_reconnected_phone(
+    server: tuple[Sipherd, int], lost: str
+) -> None:
     node, port = server
     if "[dialog]" not in node.config_path.read_text():
         pytest.skip("it does not know of calls")

@@ -1,4 +1,4 @@
-"""Phones that cannot reach each other talk by way of a real rtpengine."""
+"""Media relaying through a real rtpengine, for phones that cannot reach each other."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ MASQUERADE = (
 
 
 class Homes(Network):
-    """Two homes with the same private address in each, behind routers that hide it."""
+    """Two home networks with the same private addresses, each behind its own NAT."""
 
     def _build(self) -> None:
         if not shutil.which("nft"):
@@ -66,7 +66,7 @@ class Homes(Network):
                 subprocess.run(inside, check=True, capture_output=True, text=True)
 
     def join(self, one: int | str, device: str, other: int | str, its: str, net: str) -> None:
-        """A cable between two namespaces."""
+        """Connect two namespaces with a veth pair."""
         peer = ["peer", "name", its, "netns", self.name(other)]
         self.ip(one, "link", "add", device, "type", "veth", *peer)
         for who, end, port in ((one, 1, device), (other, 2, its)):
@@ -74,7 +74,7 @@ class Homes(Network):
             self.ip(who, "link", "set", port, "up")
 
     def is_busy(self, node: int) -> bool:
-        """Whether sound comes to a home: 50 packets a second."""
+        """Return True if RTP (50 packets per second) is arriving at a home."""
         count = Path("/sys/class/net/eth0/statistics/rx_packets")
         command = self.within(node, ["sh", "-c", f"cat {count}; sleep 0.5; cat {count}"])
         shown = subprocess.run(command, check=True, capture_output=True, text=True).stdout
@@ -104,7 +104,7 @@ def engine(homes: Homes, tmp_path: Path) -> Iterator[Rtpengine]:
 
 @pytest.fixture
 def server(homes: Homes, engine: Rtpengine, tmp_path: Path) -> Iterator[Sipherd]:
-    """The shipped residential example, and one line more."""
+    """A server with the shipped residential example plus an rtpengine setting."""
     server = Sipherd(tmp_path)
     server.host = PUBLIC
     examples = ROOT / "conf" / "examples"
@@ -144,14 +144,14 @@ def phones(homes: Homes, server: Sipherd, tmp_path: Path) -> Iterator[list[Bares
 
 
 def hear_each_other(phones: list[Baresip]) -> None:
-    """From now on, both ways."""
+    """Assert that both phones receive each other's tone from now on."""
     since = [(phone.recording(), phone.recording().stat().st_size) for phone in phones]
     for phone, other, before in zip(phones, phones[::-1], since, strict=True):
         heard = wait_until(lambda p=phone, o=other, b=before: p.heard(o.tone, b), 20, 0.1)
         assert heard, phone.output
 
 
-def test_phones_behind_different_nats_hear_each_other(homes, phones, engine):
+def test_phones_behind_different_nats_have_two_way_audio(homes, phones, engine):
     alice, bob = phones
     alice.command("dial", "sip:bob@example.com")
     bob.wait_event("CALL_INCOMING")
@@ -160,7 +160,7 @@ def test_phones_behind_different_nats_hear_each_other(homes, phones, engine):
         phone.wait_event("CALL_ESTABLISHED")
         assert wait_until(lambda p=phone: [*p.directory.glob("dump-*-dec.wav")], 20), phone.output
     hear_each_other(phones)
-    for holder in phones:  # after a hold baresip 1.0 records nothing more
+    for holder in phones:  # baresip 1.0 stops recording after a hold
         holder.command("hold")
         assert wait_until(lambda: not any(map(homes.is_busy, homes.nodes)), 20), engine.log
         holder.command("resume")
@@ -188,7 +188,7 @@ async def on_request(request):
 
 
 class Ear:
-    """Where one side sends media from and gets it."""
+    """An RTP socket of one party."""
 
     def __init__(self, mark: bytes, host: str = "127.0.0.1") -> None:
         self.mark = mark
@@ -207,7 +207,7 @@ class Ear:
         return text.replace("IP4 127.0.0.1", f"IP6 {host}") if ":" in host else text
 
     def learn(self, got: Packet) -> None:
-        """Where the other side is, as a message says it."""
+        """Take the remote media address from a message's SDP."""
         address = re.search(r"c=IN IP[46] (\S+)", got.body)
         port = re.search(r"m=audio (\d+)", got.body)
         assert address
@@ -220,13 +220,13 @@ class Ear:
         self.sock.sendto(head + self.mark * 160, self.to)
 
     def next_type(self) -> int:
-        """The payload type of the next packet, -1 when none comes."""
+        """Return the payload type of the next RTP packet, or -1 on timeout."""
         with suppress(TimeoutError):
             return self.sock.recv(2000)[1] & 0x7F
         return -1
 
     def hears(self, other: Ear) -> bool:
-        """Whether anything comes while the other speaks."""
+        """Send RTP from `other` and return True if this socket receives it."""
         for _ in range(100):
             other.speak()
             with suppress(TimeoutError):
@@ -235,12 +235,12 @@ class Ear:
 
 
 def talk(one: Ear, other: Ear) -> bool:
-    """Whether both sides hear each other."""
+    """Return True if RTP flows in both directions."""
     return one.hears(other) and other.hears(one)
 
 
 def call_up(caller: Phone, callee: Phone, one: Ear, other: Ear) -> Call:
-    """A call whose sides hear each other."""
+    """Set up a call and assert that RTP flows in both directions."""
     invite = caller.invite(callee.user, body=one.sdp)
     caller.send(invite)
     asked = callee.expect(method="INVITE")
@@ -255,7 +255,7 @@ def call_up(caller: Phone, callee: Phone, one: Ear, other: Ear) -> Call:
 
 
 def carried_by(*engines: Rtpengine) -> str:
-    """The settings of a server that has these."""
+    """Return the settings of a server that uses these media relays."""
     return (
         '[routing]\nscript = "policy.py"\n[dialog]\nenabled = true\ncdr_file = "cdr"\n'
         f"[media]\nrtpengine = {json.dumps([each.address for each in engines])}\n"
@@ -264,7 +264,7 @@ def carried_by(*engines: Rtpengine) -> str:
 
 @pytest.fixture
 def near(tmp_path: Path) -> Iterator[tuple[Sipherd, list[Rtpengine]]]:
-    """A server and two engines on this machine."""
+    """A server and two media relays on this machine."""
     (tmp_path / "policy.py").write_text(POLICY)
     with (
         Rtpengine(tmp_path) as one,
@@ -275,7 +275,7 @@ def near(tmp_path: Path) -> Iterator[tuple[Sipherd, list[Rtpengine]]]:
 
 
 def are_free(engines: list[Rtpengine]) -> bool:
-    """Whether no engine has any call."""
+    """Return True if no media relay has any call."""
     return not any(engine.calls() for engine in engines)
 
 
@@ -287,7 +287,7 @@ def ears() -> Iterator[list[Ear]]:
         ear.sock.close()
 
 
-def test_a_refused_change_leaves_the_sound_where_it_was(near, ears, tmp_path):
+def test_rejected_reinvite_keeps_old_media_address(near, ears, tmp_path):
     server, engines = near
     old, new, ear = ears
     with (
@@ -316,7 +316,7 @@ def test_a_refused_change_leaves_the_sound_where_it_was(near, ears, tmp_path):
     assert heard["callee"]["packets"] == ear.sent
 
 
-def test_a_change_of_the_session_brings_it_to_an_engine_that_lives(near, ears):
+def test_reinvite_moves_media_to_a_working_relay(near, ears):
     server, engines = near
     one, _, other = ears
     at = (server.host, server.port)
@@ -344,8 +344,8 @@ def test_a_change_of_the_session_brings_it_to_an_engine_that_lives(near, ears):
     assert wait_until(lambda: are_free(engines), 20, 0.1)
 
 
-def test_a_refused_fax_leaves_an_encrypting_phone_its_keys(near, ears):
-    """The engine encrypts the same packet alike for as long as it keeps the key."""
+def test_rejected_fax_reinvite_keeps_srtp_keys(near, ears):
+    """The relay encrypts an identical packet identically as long as the key is unchanged."""
     server, engines = near
     safe, _, plain = ears
     crypto = f"a=crypto:1 AES_CM_128_HMAC_SHA1_80 inline:{'k' * 40}\r\n"
@@ -361,7 +361,7 @@ def test_a_refused_fax_leaves_an_encrypting_phone_its_keys(near, ears):
         bob.expect(method="ACK")
 
         def first_packet() -> bytes:
-            """What alice gets of the same packet each time."""
+            """Send a fixed RTP packet and return what Alice receives."""
             plain.sent = 0
             plain.speak()
             return safe.sock.recv(2000)
@@ -381,7 +381,7 @@ def test_a_refused_fax_leaves_an_encrypting_phone_its_keys(near, ears):
     assert wait_until(lambda: are_free(engines), 20, 0.1)
 
 
-def test_early_media_of_another_phone_leaves_no_ports(near, ears):
+def test_early_media_from_other_branch_leaks_no_ports(near, ears):
     server, engines = near
     one, early, other = ears
     at = (server.host, server.port)
@@ -406,8 +406,8 @@ def test_early_media_of_another_phone_leaves_no_ports(near, ears):
     assert wait_until(lambda: are_free(engines), 20, 0.1)
 
 
-def test_an_engine_converts_codecs(ears, tmp_path):
-    """The caller speaks PCMU alone, and the callee is offered PCMA."""
+def test_relay_transcodes_pcmu_to_pcma(ears, tmp_path):
+    """The caller supports only PCMU, and the callee is offered PCMA."""
     one, _, other = ears
     (tmp_path / "policy.py").write_text(POLICY.replace("media()", 'media(codecs=("PCMA",))'))
     with ExitStack() as stack:
@@ -432,7 +432,7 @@ def test_an_engine_converts_codecs(ears, tmp_path):
         hang_up(alice, alice, bob, (invite, asked, answer))
 
 
-def test_phones_on_ipv4_and_on_ipv6_hear_each_other(ears, tmp_path):
+def test_relay_bridges_ipv4_and_ipv6_media(ears, tmp_path):
     (tmp_path / "policy.py").write_text(POLICY)
     office, mobile = ears[0], Ear(b"6", "::1")
     with ExitStack() as stack:
@@ -450,7 +450,7 @@ def test_phones_on_ipv4_and_on_ipv6_hear_each_other(ears, tmp_path):
         assert wait_until(lambda: not engine.calls(), 20, 0.1)
 
 
-def test_a_frozen_engine_holds_up_nobody(near):
+def test_frozen_relay_does_not_block_calls(near):
     server, engines = near
     frozen, awake = engines
     assert frozen.process is not None
@@ -471,7 +471,7 @@ def test_a_frozen_engine_holds_up_nobody(near):
     assert wait_until(lambda: are_free(engines), 30, 0.1)
 
 
-def test_an_invite_that_waits_for_an_engine_outlives_its_worker(near):
+def test_invite_waiting_for_relay_survives_worker_crash(near):
     server, engines = near
     at = (server.host, server.port)
     with Phone("alice", at) as alice, Phone("bob", at) as bob:
@@ -494,7 +494,7 @@ def test_an_invite_that_waits_for_an_engine_outlives_its_worker(near):
     assert wait_until(lambda: are_free(engines), 20, 0.1)
 
 
-def test_calls_go_by_engines_of_the_database(tmp_path):
+def test_relays_are_loaded_from_database(tmp_path):
     (tmp_path / "policy.py").write_text(POLICY.replace("media()", "media(engines=3)"))
     url = f"sqlite:///{tmp_path}/engines.db"
     create(url)
@@ -521,7 +521,9 @@ def test_calls_go_by_engines_of_the_database(tmp_path):
                 assert [each["url"] for each in shown["Nodes"]] == [f"udp:{other.address}"]
 
                 def goes_there() -> bool:
-                    """Whether the workers have heard of it: each looks once a second."""
+                    """Return True once the workers have seen the change; each checks once per
+                    second.
+                    """
                     hang_up(alice, alice, bob, answered(alice, bob))
                     return bool(other.calls())
 
@@ -543,7 +545,7 @@ CALLEES = """
 
 @pytest.fixture
 def between(tmp_path: Path) -> Iterator[tuple[Sipherd, Rtpengine]]:
-    """A server whose engine has two networks, and what callees speak."""
+    """A server whose relay has two networks and whose policy picks RTP or SRTP per callee."""
     (tmp_path / "policy.py").write_text(POLICY.replace("        request.anchor_media()\n", CALLEES))
     with (
         Rtpengine(tmp_path, networks={"inside": HOST, "outside": OUTSIDE}) as engine,
@@ -552,7 +554,7 @@ def between(tmp_path: Path) -> Iterator[tuple[Sipherd, Rtpengine]]:
         yield server, engine
 
 
-def test_a_phone_that_encrypts_talks_to_one_that_does_not(between, tmp_path):
+def test_relay_converts_between_srtp_and_rtp(between, tmp_path):
     server, engine = between
     with ExitStack() as stack:
         phones = []
@@ -594,7 +596,7 @@ def test_a_call_between_two_networks_is_recorded(between, ears, tmp_path):
 
 @pytest.fixture
 def pair(tmp_path: Path) -> Iterator[tuple[list[Node], Rtpengine]]:
-    """Two nodes with tables of their own; the first has the address that phones know."""
+    """Two nodes with separate tables; the first holds the virtual IP."""
     nodes = []
     try:
         with Network() as network, network.entered(PHONES), ExitStack() as stack:
@@ -616,7 +618,7 @@ def pair(tmp_path: Path) -> Iterator[tuple[list[Node], Rtpengine]]:
         pytest.skip(str(error))
 
 
-def test_the_sound_outlives_the_node_of_a_call(pair, ears):
+def test_media_survives_node_failover(pair, ears):
     (first, second), engine = pair
     old, new, ear = ears
     at = (VIRTUAL, 5060)
@@ -660,7 +662,7 @@ def test_the_sound_outlives_the_node_of_a_call(pair, ears):
 
 
 def converse(browser: Browser, ear: Ear) -> None:
-    """The desk phone speaks until the browser hears it, and hears the browser's microphone."""
+    """Exchange RTP until the browser and the desk phone both receive audio."""
     browser.orders.put("listen")
     heard = 0
     deadline = time.monotonic() + 30
@@ -673,7 +675,7 @@ def converse(browser: Browser, ear: Ear) -> None:
 
 
 @pytest.mark.skipif(not is_there(), reason="needs chromium and npm")
-def test_a_browser_talks_to_a_desk_phone(ears, tmp_path):
+def test_browser_and_desk_phone_have_two_way_audio(ears, tmp_path):
     (tmp_path / "policy.py").write_text(POLICY)
     path, key = certificate(tmp_path, "sip.test")
     port, ear = free_port(), ears[0]

@@ -1,4 +1,4 @@
-"""Callers who are transferred, and wait at a media server until somebody answers."""
+"""Music on hold from a media server while a transfer target rings."""
 
 from __future__ import annotations
 
@@ -53,12 +53,12 @@ def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Sipherd]:
 
 
 def length(phone: Baresip) -> tuple[Path, int]:
-    """How much a telephone has heard so far."""
+    """Return a phone's current recording and its size so far."""
     path = phone.recording()
     return path, path.stat().st_size
 
 
-def test_softphones_hear_the_media_server_while_it_rings(baresip, sipherd):
+def test_transferee_hears_media_server_while_target_rings(baresip, sipherd):
     media = baresip("music", tone=600.0, answer="auto")
     bob, carol = baresip("bob", tone=700.0, answer="auto"), baresip("carol", tone=880.0)
     for phone in (media, bob, carol):
@@ -66,7 +66,7 @@ def test_softphones_hear_the_media_server_while_it_rings(baresip, sipherd):
     caller = called_from_outside(baresip, bob)
     assert wait_until(lambda: caller.heard(bob.tone), 20, 0.1), caller.output
 
-    # Carol declines, so both talk on.
+    # Carol declines, so the original call continues.
     since = length(caller)
     (call,) = sipherd.ctl("dlg_list")["Dialogs"]
     uris = {"new_uri": f"sip:carol@{carol.domain}", "prov_media_uri": f"sip:music@{media.domain}"}
@@ -93,8 +93,8 @@ def test_softphones_hear_the_media_server_while_it_rings(baresip, sipherd):
 
 
 @pytest.mark.skipif(not shutil.which("rtpengine"), reason="rtpengine is missing")
-def test_the_engine_follows_who_waits(tmp_path):
-    """To the media server, and back to Bob when Carol declines."""
+def test_relay_switches_transferee_to_music_and_back(tmp_path):
+    """The relay switches to the media server, and back to Bob when Carol declines."""
     names = ("49301234567", "bob", "carol", "music")
     (tmp_path / "policy.py").write_text(POLICY.replace("record_route", "anchor_media"))
     with ExitStack() as stack:
@@ -131,29 +131,29 @@ def test_the_engine_follows_who_waits(tmp_path):
 
 
 STEPS = [
-    ("server", "before", "INVITE"),  # the media server is called,
-    ("server", "after", "INVITE"),  # has answered;
-    ("caller", "before", "INVITE"),  # who waits gets its offer,
-    ("caller", "after", "INVITE"),  # has answered;
-    ("server", "before", "ACK"),  # he hears music,
-    ("carol", "after", "INVITE"),  # the new party has answered;
+    ("server", "before", "INVITE"),  # the media server is called
+    ("server", "after", "INVITE"),  # the media server has answered
+    ("caller", "before", "INVITE"),  # the transferee gets its offer
+    ("caller", "after", "INVITE"),  # the transferee has answered
+    ("server", "before", "ACK"),  # the music starts
+    ("carol", "after", "INVITE"),  # the transfer target has answered
     ("server", "before", "BYE"),  # the music ends
 ]
 
 
 @pytest.mark.parametrize(("who", "moment", "what"), STEPS)
-def test_who_waits_hears_music(sipherd, party, who, moment, what):
-    """Also if all workers are killed at one moment; by a transfer or by a command.
+def test_music_on_hold_survives_worker_crash_at_each_step(sipherd, party, who, moment, what):
+    """All workers are killed at one step of a transfer by REFER or by command.
 
-    A command has who waits make an offer, a transfer the media server.
+    With a command the transferee makes the SDP offer; with REFER the media server does.
     """
-    number = STEPS.index((who, moment, what))  # telephones of its own each time
+    number = STEPS.index((who, moment, what))  # separate phones for each case
     parties = {name: party(f"{name}-{number}") for name in ("caller", "bob", "carol", "server")}
     caller, bob, carol, media = parties.values()
     for phone in (bob, carol):
         phone.register()
     ours, his = caller.talk_to(bob)
-    carol.before = lambda got: media.expect("INVITE")  # else there is no time for music
+    carol.before = lambda got: media.expect("INVITE")  # otherwise there is no time for music
     death = Death(sipherd, parties[who], moment, what)
     target, music = f"{carol.user}@example.com", f"sip:{media.user}@{media.address}"
     if number % 2:
@@ -173,8 +173,8 @@ def test_who_waits_hears_music(sipherd, party, who, moment, what):
     ("who", "moment", "what"),
     [("bob", "before", "INVITE"), ("bob", "after", "INVITE"), ("caller", "after", "INVITE")],
 )
-def test_a_caller_is_connected_after_an_announcement(sipherd, party, who, moment, what):
-    """Also if all workers are killed at one moment."""
+def test_caller_is_connected_after_announcement(sipherd, party, who, moment, what):
+    """The caller is connected even if all workers are killed at any one step."""
     names = ("caller", "bob", "media")
     parties = {name: party(f"{name}-{who}-{moment}") for name in names}
     caller, bob, media = parties.values()

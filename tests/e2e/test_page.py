@@ -1,4 +1,4 @@
-"""Somebody in a browser finds a phone and ends its call; `--rewrite` takes the picture."""
+"""Finds a phone and ends its call on the status page; `--rewrite` updates the screenshot."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ http = "127.0.0.1:PORT"
 """
 
 
-def test_a_call_is_found_and_ended(tmp_path, request):
+def test_status_page_finds_and_ends_a_call(tmp_path, request):
     port = free_port()
     settings = SETTINGS.replace("PORT", str(port))
     for server in run_server(tmp_path, settings=settings):
@@ -52,7 +52,7 @@ def test_a_call_is_found_and_ended(tmp_path, request):
             ask = partial(server.ctl, "history", about="4930111")
             wait_for(lambda ask=ask: "not reached" in str(ask()))
             viewer.open(f"http://127.0.0.1:{port}/")
-            viewer.see("Gateways")  # below a sentence that depends on how busy the machine is
+            viewer.see("Gateways")  # the text above it depends on the machine's load
             viewer.type("4930111")
             viewer.see("Calls now")
             viewer.see("called 4930333@example.com: not reached: no phone is registered")
@@ -71,7 +71,7 @@ def test_a_call_is_found_and_ended(tmp_path, request):
 
 
 def no_foreign_page_reads_or_presses(viewer: Viewer, port: int) -> None:
-    """As a page of another origin would try."""
+    """Assert that a page from another origin can neither read nor submit forms."""
     ours = viewer.ask("location.href")
     viewer.open("data:text/html,elsewhere")
     url = f"http://127.0.0.1:{port}/"

@@ -1,4 +1,4 @@
-"""Callers who wait at a parking place until somebody fetches them."""
+"""Call parking and retrieval."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ async def on_request(request):
         request.park(place, seconds=2 if place == b"70c" else 120)
 """
 MUSIC_HERTZ = 600.0
-OTHER_SDP = SDP.replace("RTP/AVP 0 8", "RTP/AVP 9")  # another codec than that of who waits
+OTHER_SDP = SDP.replace("RTP/AVP 0 8", "RTP/AVP 9")  # a different codec from the parked caller's
 
 
 @pytest.fixture(scope="module")
@@ -70,12 +70,12 @@ cdr_file = "{folder}/calls.json"
 
 
 def is_free(server: Sipherd, place: str) -> bool:
-    """Whether nobody waits at a place."""
+    """Return True if no call is parked in a slot."""
     return f"{place}@example.com" not in {each["place"] for each in server.ctl("parked_list")}
 
 
 @pytest.mark.skipif(not shutil.which("rtpengine"), reason="rtpengine is missing")
-def test_who_is_parked_hears_music_until_he_is_fetched(baresip, sipherd, engine):
+def test_parked_caller_hears_music_until_retrieved(baresip, sipherd, engine):
     bob, carol = baresip("bob", tone=700.0, answer="auto"), baresip("carol", tone=880.0)
     for phone in (bob, carol):
         phone.wait_registered()
@@ -102,27 +102,30 @@ def test_who_is_parked_hears_music_until_he_is_fetched(baresip, sipherd, engine)
 
 
 STEPS = [
-    ("parked", "caller", "before", "INVITE"),  # who is moved gets the place's offer,
-    ("parked", "caller", "after", "INVITE"),  # has answered;
-    ("parked", "bob", "before", "NOTIFY 200 OK"),  # who has asked for it hears of that,
+    ("parked", "caller", "before", "INVITE"),  # the parked caller gets the slot's offer
+    ("parked", "caller", "after", "INVITE"),  # the parked caller has answered
+    ("parked", "bob", "before", "NOTIFY 200 OK"),  # the transferor is notified
     ("parked", "bob", "after", "NOTIFY 200 OK"),
-    ("parked", "bob", "before", "BYE"),  # and leaves
+    ("parked", "bob", "before", "BYE"),  # the transferor gets a BYE
     ("parked", "bob", "after", "BYE"),
-    ("fetched", "carol", "before", "INVITE"),  # who fetches him is asked for an offer,
-    ("fetched", "carol", "after", "INVITE"),  # has answered;
-    ("fetched", "caller", "before", "INVITE"),  # who waits gets that,
-    ("fetched", "caller", "after", "INVITE"),  # has answered;
-    ("fetched", "carol", "before", "ACK"),  # both are joined
-    ("told", "caller", "before", "INVITE"),  # or who fetches him knows, and only who waits is asked
+    ("fetched", "carol", "before", "INVITE"),  # the retriever is asked for an offer
+    ("fetched", "carol", "after", "INVITE"),  # the retriever has responded
+    ("fetched", "caller", "before", "INVITE"),  # the parked caller gets that offer
+    ("fetched", "caller", "after", "INVITE"),  # the parked caller has answered
+    ("fetched", "carol", "before", "ACK"),  # the legs are bridged
+    # the retriever already has the right SDP; only the parked caller gets a re-INVITE
+    ("told", "caller", "before", "INVITE"),
     ("told", "caller", "after", "INVITE"),
     ("told", "caller", "before", "ACK"),
 ]
 
 
 @pytest.mark.parametrize(("stage", "who", "moment", "what"), STEPS)
-def test_the_next_worker_goes_on(sipherd, party, stage, who, moment, what):
-    """All workers are killed at one moment."""
-    number = STEPS.index((stage, who, moment, what))  # telephones and a place of its own each time
+def test_park_and_retrieve_survive_worker_crash_at_each_step(
+    sipherd, party, stage, who, moment, what
+):
+    """All workers are killed at the given step."""
+    number = STEPS.index((stage, who, moment, what))  # separate phones and slot for each case
     place = f"70{number}"
     parties = {name: party(f"{name}-p{number}") for name in ("caller", "bob", "carol")}
     caller, bob, carol = parties.values()
@@ -146,8 +149,8 @@ def test_the_next_worker_goes_on(sipherd, party, stage, who, moment, what):
     assert wait_until(lambda: is_free(sipherd, place), 10.0)
 
 
-def test_a_place_can_be_called_before_somebody_is_transferred_to_it(sipherd, party):
-    """So do telephones whose transfer key makes a call first."""
+def test_attended_transfer_to_slot_parks_caller(sipherd, party):
+    """Some phones' transfer key first calls the slot."""
     caller, bob, carol = (party(f"{name}-first") for name in ("caller", "bob", "carol"))
     for phone in (bob, carol):
         phone.register()
@@ -162,12 +165,12 @@ def test_a_place_can_be_called_before_somebody_is_transferred_to_it(sipherd, par
     carol.hang_up(hers, caller)
 
 
-def test_a_place_is_free_when_its_caller_has_hung_up(sipherd, party):
+def test_slot_is_freed_when_parked_caller_hangs_up(sipherd, party):
     first, second, bob = (party(f"{name}-free") for name in ("first", "second", "bob"))
     bob.register()
 
     def park(caller: Party) -> tuple[Dialog, Packet]:
-        """Bob transfers a caller; what becomes of it."""
+        """Transfer a new caller to the slot; return the dialog and Bob's final NOTIFY."""
         heard, told = len(bob.asked("ACK")), len(bob.asked("NOTIFY", "terminated"))
         call = caller.call(f"sip:{bob.user}@example.com")
         bob.expect("ACK", after=heard)
@@ -179,14 +182,14 @@ def test_a_place_is_free_when_its_caller_has_hung_up(sipherd, party):
     bob.expect("BYE")
     theirs, told = park(second)
     assert "486 Busy Here" in told.body
-    second.reach(theirs, bob)  # they talk on
+    second.reach(theirs, bob)  # the original call continues
     assert first.answer(first.ask("BYE", call)).status == 200
     assert wait_until(lambda: is_free(sipherd, "70b"), 10.0)
     _, told = park(second)
     assert "200 OK" in told.body
 
 
-def test_who_parked_somebody_is_called_when_nobody_has_come(sipherd, party):
+def test_parker_is_recalled_after_park_timeout(sipherd, party):
     caller, bob = party("caller-back"), party("bob-back")
     bob.register()
     ours, his = caller.talk_to(bob)
@@ -199,7 +202,7 @@ def test_who_parked_somebody_is_called_when_nobody_has_come(sipherd, party):
     assert wait_until(lambda: is_free(sipherd, "70c"), 10.0)
 
 
-def test_a_command_parks_somebody(sipherd, party):
+def test_b2b_bridge_command_parks_a_call(sipherd, party):
     ann, bob, carol = (party(f"{name}-command") for name in ("ann", "bob", "carol"))
     for phone in (ann, bob, carol):
         phone.register()
@@ -209,7 +212,7 @@ def test_a_command_parks_somebody(sipherd, party):
     found = {each["place"]: each["parked_by"] for each in sipherd.ctl("parked_list")}
     assert found["70d@example.com"] == "b2b_bridge"
     refer = ann.ask("REFER", ours, extra=f"Refer-To: <sip:{bob.user}@example.com>\r\n")
-    assert ann.answer(refer).status == 405  # nobody is there whom she could transfer
+    assert ann.answer(refer).status == 405  # there is no other party to transfer
     carol.call("sip:70d@example.com")
     carol.expect("ACK", "m=audio")
     ann.reach(ours, carol)

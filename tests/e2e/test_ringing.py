@@ -1,4 +1,4 @@
-"""A phone rings, and all workers die: the policy's own time limit holds all the same."""
+"""The policy's ring timeout still applies after all workers are killed."""
 
 from __future__ import annotations
 
@@ -37,14 +37,14 @@ async def on_request(request: Request) -> None:
 
 
 def wait_until_kept(server: Sipherd) -> None:
-    """A request that rings is left for the next worker after a second."""
+    """Wait until a ringing request has been stored for recovery, which takes a second."""
     arena = Arena.join(str(server.runtime_dir / "waking.table"))
     with closing(arena):
         table = LocationTable.over(arena)
         wait_for(lambda: table.count)
 
 
-def test_the_voicemail_comes_although_the_worker_has_died(tmp_path):
+def test_voicemail_timeout_survives_worker_crash(tmp_path):
     (tmp_path / "policy.py").write_text(POLICY)
     settings = '[routing]\nscript = "policy.py"\n'
     for server in run_server(tmp_path, settings=settings):
@@ -59,11 +59,12 @@ def test_the_voicemail_comes_although_the_worker_has_died(tmp_path):
                 asked = bob.expect(method="INVITE")
                 bob.respond(asked, 180, "Ringing")
                 caller.expect(180)
-                bob.forget_the_rest()  # timer A, where this took long
+                bob.forget_the_rest()  # discard timer A retransmissions on a slow machine
                 wait_until_kept(server)
                 bob.expect_nothing()
                 replace_workers(server)
-                assert bob.receive_raw(PATIENCE_S) == asked.data  # a repetition to any phone
+                # looks like a retransmission to the phone
+                assert bob.receive_raw(PATIENCE_S) == asked.data
                 bob.respond(asked, 180, "Ringing")
                 bob.expect(method="CANCEL")
                 bob.respond(asked, 487, "Request Terminated")

@@ -26,7 +26,7 @@ def call(
     uas_options: tuple[str, ...] = (),
     timeout: int = 60,
 ) -> tuple[Statistics, Statistics]:
-    """Register a callee, place `calls` calls to it; the statistics of caller and callee."""
+    """Register a callee, make `calls` calls, and return the UAC's and UAS's statistics."""
     user = callee or f"{uas}-{'six' if ':' in local else 'four'}"
     answering = sipp(uas, local, calls=calls, options=uas_options, timeout=timeout)
     answering.wait_listening()
@@ -63,7 +63,7 @@ def test_two_hundred_calls(server, sipp):
 
 
 def wakes(server: Server) -> list[int]:
-    """How often each worker has found something to do so far."""
+    """Return the number of times that each worker has woken up so far."""
     if not isinstance(server, Sipherd):
         return []
     workers = [row["PID"] for row in server.ctl("ps")["Processes"] if "worker" in row["Type"]]
@@ -72,7 +72,7 @@ def wakes(server: Server) -> list[int]:
 
 
 @pytest.mark.parametrize("local", ["127.0.0.1", "::1"])
-def test_call_by_family(sipp, local):
+def test_call_over_ipv4_and_ipv6(sipp, local):
     caller, callee = call(sipp, "uac", "uas", local=local, uac_options=("-d", "100"))
     caller.check(5)
     callee.check(5)

@@ -1,4 +1,4 @@
-"""SIPp over TCP and TLS, each in calls with a phone on UDP."""
+"""Calls between SIPp on TCP or TLS and SIPp on UDP."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def server(folder: Path, ports: dict[str, int]) -> Iterator[Sipherd]:
 
 @contextmanager
 def tunnel(port: int) -> Iterator[int]:
-    """A port on which TCP is spoken, and TLS behind it: Debian's SIPp knows no TLS."""
+    """Yield the port of a TCP-to-TLS tunnel, because Debian's SIPp has no TLS."""
     with socket.create_server(("127.0.0.1", 0)) as listener:
 
         def carry() -> None:
@@ -52,12 +52,12 @@ def tunnel(port: int) -> Iterator[int]:
             with near, trusting().wrap_socket(far) as far:
                 far.setblocking(False)
                 while True:
-                    # select does not see what TLS has decrypted already
+                    # select does not see data that TLS has already decrypted
                     ready = [far] if far.pending() else select.select([near, far], [], [])[0]
                     for each in ready:
                         try:
                             data = each.recv(65_536)
-                        except ssl.SSLWantReadError:  # TLS has said something, and SIP nothing
+                        except ssl.SSLWantReadError:  # a TLS record without SIP data
                             continue
                         if not data:
                             return
@@ -68,7 +68,7 @@ def tunnel(port: int) -> Iterator[int]:
 
 
 def call(folder: Path, server: Sipherd, port: int, streams: str) -> None:
-    """Calls between two SIPps, of which one uses a stream: the "caller" or the "callee"."""
+    """Make calls between two SIPp instances; `streams` names the one that uses TCP."""
     udp = f"127.0.0.1:{server.port}"
     to = f"127.0.0.1:{port}" if streams == "caller" else udp
     options = {"caller": (), "callee": (), streams: OVER_TCP}
@@ -83,10 +83,10 @@ def call(folder: Path, server: Sipherd, port: int, streams: str) -> None:
 
 
 @pytest.mark.parametrize("streams", ["caller", "callee"])
-def test_tcp(server, folder, ports, streams):
+def test_calls_between_tcp_and_udp(server, folder, ports, streams):
     call(folder, server, ports["tcp"], streams)
 
 
-def test_tls(server, folder, ports):
+def test_calls_between_tls_and_udp(server, folder, ports):
     with tunnel(ports["tls"]) as port:
         call(folder, server, port, "caller")

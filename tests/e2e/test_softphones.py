@@ -10,7 +10,7 @@ from tests.e2e.baresip_runner import talk_by_voice
     [("127.0.0.1", True), ("127.0.0.1", False), ("::1", False)],
     ids=["outbound-proxy", "address-as-domain", "ipv6"],
 )
-def test_two_softphones_talk(baresip, local, outbound):
+def test_two_softphones_have_two_way_audio(baresip, local, outbound):
     alice = baresip("alice", tone=440.0, local=local, outbound=outbound)
     bob = baresip("bob", tone=700.0, local=local, outbound=outbound)
     alice.wait_registered()
@@ -19,7 +19,7 @@ def test_two_softphones_talk(baresip, local, outbound):
     talk_by_voice(bob, alice)
 
 
-def test_refused_call_reaches_the_caller(baresip):
+def test_rejection_reaches_the_caller(baresip):
     alice, bob = baresip("alice"), baresip("bob")
     alice.wait_registered()
     bob.wait_registered()
@@ -29,7 +29,7 @@ def test_refused_call_reaches_the_caller(baresip):
     assert "486" in alice.wait_event("CALL_CLOSED")["param"]
 
 
-def test_caller_gives_up(baresip):
+def test_caller_cancels_ringing_call(baresip):
     alice, bob = baresip("alice"), baresip("bob")
     alice.wait_registered()
     bob.wait_registered()
@@ -38,4 +38,4 @@ def test_caller_gives_up(baresip):
     alice.wait_event("CALL_RINGING")
     alice.command("hangup")
     bob.wait_event("CALL_CLOSED")
-    bob.command("reginfo")  # it is still there and has no call any more
+    bob.command("reginfo")  # the phone is still running after the call

@@ -1,4 +1,4 @@
-"""Transfers that the server carries out, for who calls from outside takes no REFER."""
+"""Transfers that the server performs itself, because the external caller lacks REFER."""
 
 from __future__ import annotations
 
@@ -35,14 +35,14 @@ def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Sipherd]:
 
 
 def records(server: Sipherd) -> list[dict[str, Any]]:
-    """The calls that have ended, in the order in which they began."""
+    """Return the CDRs, ordered by start time."""
     path = server.directory / "calls.json"
     lines = path.read_text().splitlines() if path.exists() else []
     return sorted(map(json.loads, lines), key=lambda call: call["start"])
 
 
 def expect_history(server: Sipherd, about: str, words: str) -> None:
-    """It hears of a call after its record is written."""
+    """Wait for text in the history, which is updated after the CDR is written."""
 
     def told() -> str:
         return "\n".join(each["event"] for each in server.ctl("history", about=about)["events"])
@@ -51,7 +51,7 @@ def expect_history(server: Sipherd, about: str, words: str) -> None:
 
 
 def expect_rest(server: Sipherd, party: Party) -> None:
-    """Until the transfer to somebody is over: who has left has answered his BYE."""
+    """Wait until the transfer to a party is complete, including the transferor's BYE."""
 
     def states() -> list[int]:
         found = server.ctl("b2b_list")["Tuples"]
@@ -60,7 +60,7 @@ def expect_rest(server: Sipherd, party: Party) -> None:
     assert wait_until(lambda: states() == [BRIDGED], 20, 0.1), states()
 
 
-def test_softphones_hear_who_has_called_one_of_them(baresip, sipherd):
+def test_softphone_transfers_external_caller_with_audio(baresip, sipherd):
     bob, carol = baresip("bob", tone=700.0, answer="auto"), baresip("carol", tone=880.0)
     for phone in (bob, carol):
         phone.wait_registered()
@@ -84,24 +84,24 @@ def test_softphones_hear_who_has_called_one_of_them(baresip, sipherd):
 
 MOVED = "INVITE m=audio 23996 "
 STEPS = [
-    ("carol", "before", "INVITE"),  # the new party is called,
-    ("carol", "after", "INVITE"),  # has answered;
-    ("caller", "before", "INVITE"),  # who is moved gets the offer,
-    ("caller", "after", "INVITE"),  # has answered;
-    ("carol", "before", "ACK"),  # both are joined,
-    ("bob", "before", "NOTIFY 200 OK"),  # who has asked for it hears of that,
+    ("carol", "before", "INVITE"),  # the transfer target is called
+    ("carol", "after", "INVITE"),  # the transfer target has answered
+    ("caller", "before", "INVITE"),  # the transferee gets the offer
+    ("caller", "after", "INVITE"),  # the transferee has answered
+    ("carol", "before", "ACK"),  # the legs are bridged
+    ("bob", "before", "NOTIFY 200 OK"),  # the transferor is notified
     ("bob", "after", "NOTIFY 200 OK"),
-    ("bob", "before", "BYE"),  # and leaves
+    ("bob", "before", "BYE"),  # the transferor gets a BYE
     ("bob", "after", "BYE"),
-    ("carol", "before", MOVED),  # who is moved wants to be called elsewhere now,
-    ("carol", "after", MOVED),  # and the new party knows it
+    ("carol", "before", MOVED),  # the transferee has changed its media port
+    ("carol", "after", MOVED),  # the transfer target has accepted the change
 ]
 
 
 @pytest.mark.parametrize(("who", "moment", "what"), STEPS)
-def test_the_next_worker_goes_on(sipherd, party, who, moment, what):
-    """All workers are killed at one moment of a transfer."""
-    number = STEPS.index((who, moment, what))  # a telephone of its own each time
+def test_transfer_survives_worker_crash_at_each_step(sipherd, party, who, moment, what):
+    """All workers are killed at the given step of a transfer."""
+    number = STEPS.index((who, moment, what))  # separate phones for each case
     parties = {name: party(f"{name}{number}") for name in ("caller", "bob", "carol")}
     caller, bob, carol = parties.values()
     for phone in (bob, carol):
@@ -121,9 +121,10 @@ def test_the_next_worker_goes_on(sipherd, party, who, moment, what):
     carol.hang_up(carol.taken(), caller)
 
 
-@pytest.mark.parametrize("number", range(4))  # of other Call-IDs, which may have other workers
-def test_both_sides_of_a_consultation_are_joined(sipherd, party, number):
-    """Neither of them knows REFER or Replaces; and one can be transferred again."""
+# different Call-IDs, which may belong to different workers
+@pytest.mark.parametrize("number", range(4))
+def test_attended_transfer_bridges_transferee_and_target(sipherd, party, number):
+    """Neither party supports REFER or Replaces, and one of them can be transferred again."""
     names = ("first", "between", "second", "third")
     caller, bob, other, third = (party(f"{name}-{number}") for name in names)
     for phone in (bob, third):
@@ -145,8 +146,8 @@ def test_both_sides_of_a_consultation_are_joined(sipherd, party, number):
     caller.hang_up(ours, third)
 
 
-def test_who_transfers_shows_the_password(tmp_path):
-    """And a softphone knows that it has to, also within a call."""
+def test_transferor_must_authenticate_refer(tmp_path):
+    """A real softphone responds to the challenge, even within a dialog."""
     with ExitStack() as stack:
         server = Sipherd(tmp_path, settings=f"[dialog]\nenabled = true\n{SETTINGS}")
         add_users(server)
@@ -169,7 +170,7 @@ def test_who_transfers_shows_the_password(tmp_path):
         caller.expect("BYE")
 
 
-# -- with a media engine --------------------------------------------------------------------------
+# -- with a media relay ---------------------------------------------------------------------------
 
 POLICY = """
 async def on_request(request):
@@ -190,13 +191,13 @@ async def on_request(request):
 
 
 def learn(ear: Ear, message: Packet) -> None:
-    """Where the sound goes from now on, if a message says that."""
+    """Update the remote media address if the message has an SDP body."""
     if message.body:
         ear.learn(message)
 
 
 def refer(phone: Phone, call: Dialog, to: str) -> None:
-    """Transfer who is at the other side of a call."""
+    """Send a REFER for the remote party and acknowledge the first NOTIFY."""
     extra = f"Contact: {phone.contact}\r\nRefer-To: <sip:{to}>\r\n"
     phone.send(call.request(phone, "REFER", extra=extra, via=phone.via()))
     phone.expect(202, "REFER")
@@ -204,7 +205,7 @@ def refer(phone: Phone, call: Dialog, to: str) -> None:
 
 
 def take_offer(phone: Phone, ear: Ear) -> None:
-    """Answer a re-INVITE."""
+    """Expect a re-INVITE and answer it."""
     asked = phone.expect(method="INVITE")
     learn(ear, asked)
     phone.respond(asked, 200, "OK", body=ear.sdp)
@@ -212,11 +213,11 @@ def take_offer(phone: Phone, ear: Ear) -> None:
 
 
 def talk_after(gone: Ear, one: Ear, other: Ear) -> bool:
-    """Whether one hears the other, who has heard a last word of somebody else since."""
+    """Return True if `one` still gets RTP from `other` after a stray packet from `gone`."""
     assert wait_until(lambda: talk(one, other), 20)
     assert wait_until(lambda: other.hears(gone), 20)
     while one.next_type() >= 0:
-        pass  # that was said before
+        pass  # discard earlier packets
     return one.hears(other)
 
 
@@ -243,7 +244,7 @@ def anchored(tmp_path: Path) -> Iterator[tuple[Sipherd, list[Rtpengine]]]:
 
 
 @pytest.mark.skipif(not shutil.which("rtpengine"), reason="rtpengine is missing")
-def test_the_sound_goes_by_the_engines_of_both_calls(anchored, ears) -> None:
+def test_media_passes_through_relays_of_both_calls(anchored, ears) -> None:
     server, engines = anchored
     at = (server.host, server.port)
     one, two, three, moved = ears
@@ -281,8 +282,8 @@ def test_the_sound_goes_by_the_engines_of_both_calls(anchored, ears) -> None:
 
 
 @pytest.mark.skipif(not shutil.which("rtpengine"), reason="rtpengine is missing")
-def test_both_sides_of_a_consultation_hear_each_other(anchored, ears) -> None:
-    """Although who has talked to both goes on for a moment."""
+def test_attended_transfer_has_two_way_audio(anchored, ears) -> None:
+    """The audio works even though the transferor briefly keeps sending RTP."""
     server, _ = anchored
     at = (server.host, server.port)
     one, two, three, four = ears
@@ -300,7 +301,7 @@ def test_both_sides_of_a_consultation_hear_each_other(anchored, ears) -> None:
         take_offer(caller, one)
         learn(three, carol.expect(method="ACK"))
         told: set[bytes] = set()
-        while len(told) < 3:  # a NOTIFY and two BYEs, whose workers do not wait for each other
+        while len(told) < 3:  # a NOTIFY and two BYEs, in any order
             got = Packet(bob.receive_raw(20.0) or b"")
             bob.respond(got, 200, "OK")
             told.add(got.data)
@@ -309,8 +310,8 @@ def test_both_sides_of_a_consultation_hear_each_other(anchored, ears) -> None:
 
 
 @pytest.mark.skipif(not shutil.which("rtpengine"), reason="rtpengine is missing")
-def test_who_is_left_alone_hears_music(anchored, ears) -> None:
-    """Bob hangs up while it rings at Carol."""
+def test_transferee_hears_music_after_transferor_hangs_up(anchored, ears) -> None:
+    """Bob hangs up while Carol's phone is ringing."""
     server, _ = anchored
     at = (server.host, server.port)
     one, two, three, _ = ears
@@ -332,7 +333,7 @@ def test_who_is_left_alone_hears_music(anchored, ears) -> None:
 
 
 @pytest.mark.skipif(not shutil.which("rtpengine"), reason="rtpengine is missing")
-def test_two_whom_a_command_connects_hear_each_other(anchored, ears) -> None:
+def test_parties_connected_by_command_have_two_way_audio(anchored, ears) -> None:
     server, engines = anchored
     at = (server.host, server.port)
     one, two, *_ = ears

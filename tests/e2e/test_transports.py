@@ -1,4 +1,4 @@
-"""Calls between telephones that speak by different transports, through a real server."""
+"""Calls between phones on different transports, through a real server."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def server(tmp_path_factory: pytest.TempPathFactory, ports: dict[str, int]) -> I
 
 @pytest.mark.parametrize("scheme", ["sip", "sips"])
 @pytest.mark.parametrize("transport", TRANSPORTS)
-def test_a_call_with_a_phone_on_udp(server, ports, transport, scheme):
+def test_calls_between_stream_transport_and_udp(server, ports, transport, scheme):
     with (
         StreamPhone(f"s{transport.lower()}", ("127.0.0.1", ports[transport]), transport) as one,
         Phone(f"u{transport.lower()}", (server.host, server.port)) as other,
@@ -54,19 +54,19 @@ def test_a_call_with_a_phone_on_udp(server, ports, transport, scheme):
 
 
 @pytest.mark.parametrize("transport", TRANSPORTS)
-def test_a_malformed_request_is_refused_by_the_way_it_came(server, ports, transport):
+def test_malformed_request_gets_400_on_same_connection(server, ports, transport):
     with StreamPhone("odd", ("127.0.0.1", ports[transport]), transport) as phone:
         asked = phone.request("OPTIONS")
         phone.send(asked.replace("CSeq: ", "CSeq: x"))
         assert phone.expect(400).first.startswith("SIP/2.0 400 CSeq")
         phone.send(asked.replace(".invalid;", ".invalid;;=;", 1))
         assert f"/{transport} odd.invalid;;=;" in phone.expect(400).get("Via")
-        phone.register()  # by the same connection
+        phone.register()  # on the same connection
 
 
 @pytest.mark.parametrize("transport", ["tcp", "tls"])
-def test_softphones_talk(server, ports, tmp_path, transport):
-    """One by a connection, one by UDP."""
+def test_softphones_on_stream_and_udp_have_two_way_audio(server, ports, tmp_path, transport):
+    """One softphone uses TCP or TLS, the other UDP."""
     one = Baresip(tmp_path / "one", "one", ports[transport.upper()], transport=transport)
     other = Baresip(tmp_path / "other", "other", server.port, tone=700.0)
     try:
@@ -79,8 +79,8 @@ def test_softphones_talk(server, ports, tmp_path, transport):
         other.stop()
 
 
-def test_killed_workers_cost_no_call(server, ports):
-    """A phone never repeats a request over TCP: whatever dies, it gets its answer."""
+def test_tcp_requests_get_responses_despite_killed_workers(server, ports):
+    """Phones never retransmit over TCP, so no response may be lost in a crash."""
     killer = Killer(server)
     with (
         StreamPhone("patient", ("127.0.0.1", ports["TCP"])) as caller,
@@ -101,7 +101,10 @@ def test_killed_workers_cost_no_call(server, ports):
 
 
 def is_refused(caller: Phone, callee: Phone, invite: Packet) -> bool:
-    """By UDP the callee repeats its refusal (RFC 3261 §17.2.1): one may die with a worker."""
+    """Return True once the caller gets the 486, retransmitting it (RFC 3261 §17.2.1).
+
+    A killed worker may lose a copy.
+    """
     for patience in (0.5, 1.0, 2.0, 4.0, 4.0, 4.0):
         callee.respond(invite, 486, "Busy Here")
         with suppress(AssertionError):
@@ -145,12 +148,12 @@ def test_an_upgrade_keeps_connections(server, ports):
         phone.register()
         with StreamPhone("later", ("127.0.0.1", ports["TCP"])) as other:
             other.register()
-    # Until then a command may meet the old program, which ends.
+    # Until then a command may reach the old version as it exits.
     assert wait_until(lambda: " upgraded version=" in server.log, 60), server.log[-3000:]
     assert server.ctl("streams_list") is not None
 
 
-def test_operators_see_and_close_connections(server, ports):
+def test_control_commands_list_and_close_connections(server, ports):
     with StreamPhone("listed", ("127.0.0.1", ports["WSS"]), "WSS") as phone:
         phone.register()
         (row,) = server.ctl("streams_list", transport="wss")

@@ -1,4 +1,4 @@
-"""Trunks over UDP, TCP and TLS: they register, take calls, want a login, fail and come back."""
+"""Trunks over UDP, TCP and TLS: registration, calls, authentication, failure, recovery."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from tests.unit.streams.pki import certificate
 
 pytestmark = pytest.mark.ours
 TRANSPORTS = ("UDP", "TCP", "TLS")
-NAME = "c1.sbc1.test:5061"  # by which one carrier knows us
+NAME = "c1.sbc1.test:5061"  # the hostname by which one carrier knows the server
 POLICY = """
 async def on_request(request):
     if request.in_dialog:
@@ -64,7 +64,7 @@ def trunks(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, Party
 
 
 def uri(name: str, trunk: Party) -> str:
-    """As the server knows it."""
+    """Return a trunk's URI for the server's configuration."""
     if name == "TLS":
         return f"sips:{trunk.address}"
     return f"sip:{trunk.address};transport={trunk.switch.transport.lower()}"
@@ -90,19 +90,19 @@ def server(tmp_path_factory: pytest.TempPathFactory, trunks: dict[str, Party]) -
 
 
 def is_up(server: Sipherd, name: str) -> bool:
-    """Whether the server takes a gateway for one that answers."""
+    """Return True if the server considers a gateway up."""
     found = {each["name"]: each["up"] for each in server.ctl("gateway_list")["Gateways"]}
     return bool(found[name])
 
 
 def is_registered(server: Sipherd, registrar: str) -> bool:
-    """Whether the server has registered there."""
+    """Return True if the server is registered at this registrar."""
     states = {each["registrar"]: each["state"] for each in server.ctl("reg_list")["Records"]}
     return bool(states[registrar] == "REGISTERED_STATE")
 
 
 def call(phone: Phone, trunk: Party, name: str = "") -> tuple[str, Packet, Packet]:
-    """A call to a trunk: the INVITE as it was sent, as it came, and its 200."""
+    """Call a trunk and return the INVITE as sent, the INVITE as received, and the 200."""
     before = len(trunk.asked("INVITE")), len(trunk.asked("ACK"))
     invite = phone.invite(name or trunk.switch.transport.lower())
     phone.send(invite)
@@ -112,7 +112,9 @@ def call(phone: Phone, trunk: Party, name: str = "") -> tuple[str, Packet, Packe
 
 
 @pytest.mark.parametrize("transport", TRANSPORTS)
-def test_it_registers_and_asks(server: Sipherd, trunks: dict[str, Party], transport: str) -> None:
+def test_server_registers_and_pings_trunk(
+    server: Sipherd, trunks: dict[str, Party], transport: str
+) -> None:
     trunk, name = trunks[transport], transport.lower()
     for method in ("REGISTER", "OPTIONS"):
         asked = trunk.expect(method)
@@ -124,7 +126,7 @@ def test_it_registers_and_asks(server: Sipherd, trunks: dict[str, Party], transp
 
 
 @pytest.mark.parametrize("transport", TRANSPORTS)
-def test_it_is_known_when_it_calls(
+def test_incoming_request_is_identified_as_trunk(
     server: Sipherd, trunks: dict[str, Party], transport: str
 ) -> None:
     trunks[transport].expect("OPTIONS")
@@ -133,7 +135,7 @@ def test_it_is_known_when_it_calls(
 
 
 @pytest.mark.parametrize("transport", TRANSPORTS)
-def test_calls_end_from_either_side(
+def test_either_party_can_hang_up(
     server: Sipherd, trunks: dict[str, Party], transport: str
 ) -> None:
     trunk = trunks[transport]
@@ -156,7 +158,9 @@ def test_calls_end_from_either_side(
 
 
 @pytest.mark.parametrize("transport", TRANSPORTS)
-def test_the_server_ends_calls(server: Sipherd, trunks: dict[str, Party], transport: str) -> None:
+def test_dlg_end_dlg_sends_bye_to_trunk(
+    server: Sipherd, trunks: dict[str, Party], transport: str
+) -> None:
     trunk = trunks[transport]
     with Phone("caller", (server.host, server.port)) as phone:
         _, asked, _ = call(phone, trunk)
@@ -166,7 +170,7 @@ def test_the_server_ends_calls(server: Sipherd, trunks: dict[str, Party], transp
         assert trunk.expect("BYE", after=byes).get("Via").startswith(f"SIP/2.0/{transport} ")
 
 
-def test_those_that_fail_come_back(server: Sipherd, trunks: dict[str, Party]) -> None:
+def test_failed_trunks_recover(server: Sipherd, trunks: dict[str, Party]) -> None:
     failing = {transport.lower(): trunks[transport] for transport in TRANSPORTS}
     for change, up in ((None, True), ("close", False), ("start", True)):
         for trunk in failing.values() if change else ():
@@ -174,14 +178,16 @@ def test_those_that_fail_come_back(server: Sipherd, trunks: dict[str, Party]) ->
         for name in failing:
             assert wait_until(lambda name=name, up=up: is_up(server, name) == up, PATIENCE_S)
     before = {name: len(trunk.asked("REGISTER")) for name, trunk in failing.items()}
-    for name, trunk in failing.items():  # all at the same time: it takes up to 20 s
+    for name, trunk in failing.items():  # in parallel, because it takes up to 20 s
         trunk.expect("REGISTER", after=before[name])
     with Phone("caller", (server.host, server.port)) as phone:
         for trunk in failing.values():
             call(phone, trunk)
 
 
-def test_one_that_knows_us_by_a_name(server: Sipherd, trunks: dict[str, Party]) -> None:
+def test_our_name_is_used_in_via_contact_and_record_route(
+    server: Sipherd, trunks: dict[str, Party]
+) -> None:
     trunk, us = trunks["NAMED"], f"@{NAME};transport=tls>"
     asked = trunk.expect("OPTIONS")
     assert asked.get("Contact") == f"<sip:{NAME};transport=tls>"
@@ -233,7 +239,7 @@ def test_one_that_knows_us_by_a_name(server: Sipherd, trunks: dict[str, Party]) 
                 trunk.expect("BYE", after=byes)
 
 
-def test_it_is_asked_during_calls_as_well(server: Sipherd, trunks: dict[str, Party]) -> None:
+def test_trunk_is_pinged_during_calls(server: Sipherd, trunks: dict[str, Party]) -> None:
     trunk = trunks["NAMED"]
     before = len(trunk.asked("OPTIONS"))
     with Phone("busy-phone", (server.host, server.port)) as phone:

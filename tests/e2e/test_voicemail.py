@@ -1,4 +1,4 @@
-"""Message waiting by the shipped residential policy, with what Asterisk sends (chan_pjsip)."""
+"""MWI with the shipped residential policy and the messages of Asterisk's chan_pjsip."""
 
 from __future__ import annotations
 
@@ -63,13 +63,13 @@ def alice(server: Server, voicemail: Phone) -> Iterator[Phone]:
 
 
 def told(phone: Phone) -> str:
-    """What the next NOTIFY says, which the phone answers."""
+    """Respond to the next NOTIFY and return its Voice-Message value."""
     packet = phone.expect(method="NOTIFY")
     phone.respond(packet, 200, "OK")
     return packet.body.partition("Voice-Message: ")[2].strip()
 
 
-def test_a_phone_subscribes_at_the_voicemail_server(alice: Phone, voicemail: Phone) -> None:
+def test_mwi_subscribe_reaches_voicemail_server(alice: Phone, voicemail: Phone) -> None:
     wanted = f"Contact: {alice.contact}\r\nEvent: message-summary\r\nExpires: 600\r\n"
     uri = "sip:alice@example.com"
     alice.send(alice.request("SUBSCRIBE", uri, headers=wanted, call_id="mwi"))
@@ -97,8 +97,8 @@ def test_a_phone_subscribes_at_the_voicemail_server(alice: Phone, voicemail: Pho
 
 
 @pytest.mark.parametrize("domain", ["example.com", "voicemail.invalid"])
-def test_the_voicemail_server_notifies_unasked(alice: Phone, voicemail: Phone, domain: str) -> None:
-    """With `mailboxes` of an endpoint; `from_domain` may be ours, and it knows no password."""
+def test_unsolicited_mwi_notify_reaches_phone(alice: Phone, voicemail: Phone, domain: str) -> None:
+    """Asterisk's `mailboxes` option: `from_domain` may be local, and it has no password."""
     voicemail.aor = f"sip:alice@{domain}"
     lines = f"Contact: {voicemail.contact}\r\n{LINES}"
     body = SUMMARY.format("yes", "2/1 (0/0)")

@@ -1,4 +1,4 @@
-"""An app on a phone that sleeps: a real server wakes it by a push service, and it rings."""
+"""A real server wakes a suspended mobile app with a push notification for a call."""
 
 from __future__ import annotations
 
@@ -54,14 +54,14 @@ def sleep(app: App, server: Sipherd) -> None:
 
 
 def wake(app: App) -> None:
-    """Come back from another port."""
+    """Reconnect the app from a new port and check the response to its REGISTER."""
     answer = app.wake_up()
     assert "00fc13ad" not in answer
     assert 'Feature-Caps: *;+sip.pns="apns";+sip.pnsreg="130"' in answer
 
 
 def push_for(app: App, service: PushService) -> None:
-    """The next push is one of a call to this app."""
+    """Assert that the next push notification announces a call to this app."""
     told = service.told.get(timeout=PATIENCE_S)
     assert (told["event"], told["provider"], told["param"]) == ("call", "apns", TOPIC)
     assert told["prid"] == f"00fc13ad-{app.user}"
@@ -101,13 +101,13 @@ def test_app_and_desk_phone_ring_and_one_answers(server, port, service, who):
 
 
 def are_replaced(server: Sipherd, workers: list[int]) -> bool:
-    """Whether others have taken the places of these."""
+    """Return True if all these workers have been replaced."""
     found = server.workers_alive()
     return len(found) == len(workers) and not set(found) & set(workers)
 
 
 def replace_workers(server: Sipherd) -> None:
-    """Kill them all, and wait for the next."""
+    """Kill all workers and wait for their replacements."""
     workers = server.workers_alive()
     for worker in workers:
         os.kill(worker, signal.SIGKILL)
@@ -115,7 +115,7 @@ def replace_workers(server: Sipherd) -> None:
 
 
 def reload(server: Sipherd) -> None:
-    """Have all processes take over the configuration anew."""
+    """Reload the configuration and wait until it has been applied."""
     name = "sipherd:reloads"
     before = server.statistics(name)[name]
     os.kill(server.pid, signal.SIGHUP)
@@ -123,7 +123,7 @@ def reload(server: Sipherd) -> None:
 
 
 @pytest.mark.parametrize("disturb", [replace_workers, reload])
-def test_the_phone_rings_once_whatever_happens_after_the_push(server, port, service, disturb):
+def test_app_rings_once_despite_crash_or_reload_after_push(server, port, service, disturb):
     place = (server.host, server.port)
     with App("orphan", (server.host, port), "TLS") as app, Phone("caller", place) as caller:
         wake(app)

@@ -1,4 +1,4 @@
-"""The examples of clusters: `sipherd check` likes each of them, and nodes fit together."""
+"""The example cluster configurations pass `sipherd check` and are consistent in pairs."""
 
 from __future__ import annotations
 
@@ -21,24 +21,24 @@ NAMES = [*(f"{kind}-{number}.toml" for kind in PAIRS for number in (1, 2)), "sit
 
 @pytest.fixture
 def folder(tmp_path: Path) -> Path:
-    """The examples, with the key that an operator makes first."""
+    """A copy of the examples, with a generated cluster key."""
     copy = tmp_path / "a" / "b" / "cluster"
     shutil.copytree(EXAMPLES, copy)
     keys.generate(copy / "cluster.key")
     return copy
 
 
-def test_there_is_one_for_each_layout():
+def test_every_cluster_layout_has_an_example():
     assert [file.name for file in FILES] == NAMES
 
 
 @pytest.mark.parametrize("name", NAMES)
-def test_they_have_no_mistakes(folder, name):
+def test_cluster_examples_pass_check(folder, name):
     check(folder / name)
 
 
 @pytest.mark.parametrize("kind", PAIRS)
-def test_two_nodes_fit_together(folder, kind):
+def test_settings_of_paired_nodes_match(folder, kind):
     one, two = (load(folder / f"{kind}-{number}.toml") for number in (1, 2))
     assert (one.node.id, two.node.id) == (1, 2)
     assert one.node.secret == two.node.secret
@@ -50,7 +50,7 @@ def test_two_nodes_fit_together(folder, kind):
     assert one.contents_of(one.cluster) == {*everything.split()}
 
 
-def test_two_sites_share_phones_and_no_calls(folder):
+def test_sites_share_registrations_but_not_dialogs(folder):
     config = load(folder / "site-a1.toml")
     (further,) = config.cluster.further
     assert config.contents_of(further) == {"location", "profiles", "limits", "destinations"}
@@ -58,7 +58,7 @@ def test_two_sites_share_phones_and_no_calls(folder):
     assert sorted(config.cluster.peers) == [2]
 
 
-def test_a_missing_key_is_a_sentence(folder):
+def test_missing_key_file_raises_config_error(folder):
     (folder / "cluster.key").unlink()
     with pytest.raises(ConfigError, match=r"\[cluster\] key_file"):
         check(folder / "database-1.toml")

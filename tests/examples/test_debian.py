@@ -1,4 +1,4 @@
-"""The Debian package's scripts: versions beside each other, and the server goes over to the new."""
+"""The Debian maintainer scripts install versions side by side and upgrade the server."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ PROGRAMS = {
 
 
 class Machine:
-    """A machine in a folder."""
+    """A fake root directory in which the maintainer scripts run."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
@@ -61,7 +61,7 @@ def machine(tmp_path: Path) -> Machine:
     return Machine(tmp_path)
 
 
-def test_an_upgrade_keeps_the_version_before(machine):
+def test_upgrade_keeps_previous_version(machine):
     machine.install("1")
     settings = machine.folder / "etc/sipherd/sipherd.toml"
     assert '\nruntime_dir = "/var/lib/sipherd"\n' in settings.read_text().replace(
@@ -71,14 +71,14 @@ def test_an_upgrade_keeps_the_version_before(machine):
     machine.log.write_text("")
     machine.install("2")
     machine.install("3")
-    machine.install("3")  # once more
+    machine.install("3")  # reinstall
     assert machine.versions == ["sipherd", "sipherd-2", "sipherd-3"]
     assert os.readlink(machine.folder / "opt/sipherd") == "sipherd-3"
     assert settings.read_text() == "# ours\n"
     assert machine.log.read_text().count("--signal=USR2 sipherd") == 3
 
 
-def test_a_folder_in_the_place_of_the_link_is_refused(machine):
+def test_install_fails_if_link_path_is_a_directory(machine):
     (machine.folder / "opt/sipherd/bin").mkdir(parents=True)
     refused = machine.run("preinst", "install")
     assert refused.returncode == 1
@@ -86,7 +86,7 @@ def test_a_folder_in_the_place_of_the_link_is_refused(machine):
     assert machine.versions == ["sipherd"]
 
 
-def test_what_is_removed_leaves_configuration_and_users(machine):
+def test_remove_keeps_configuration_and_purge_deletes_it(machine):
     machine.install("1")
     for script in ("prerm", "postrm"):
         assert machine.run(script, "remove").returncode == 0

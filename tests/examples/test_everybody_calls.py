@@ -1,7 +1,6 @@
-"""Whoever calls gets through every policy that is shipped.
+"""Every shipped policy connects callers behind NAT, anonymous callers and emergency calls.
 
-The caller sits behind a NAT: its Via and its Contact name an address inside. It may withhold its
-number, and it may call for help.
+The caller's Via and Contact contain a private address.
 """
 
 from __future__ import annotations
@@ -18,10 +17,10 @@ from workers.policy_kit import PolicyKit
 from workers.testing.policy_kit import credentials
 
 DEFAULT = EXAMPLES.parent / "routing.py"
-WITHOUT_CARRIERS = {"mobile"}  # its users call each other
+WITHOUT_CARRIERS = {"mobile"}  # its users only call each other
 POLICIES = [DEFAULT, *(p for p in sorted(EXAMPLES.glob("*.py")) if p.stem not in WITHOUT_CARRIERS)]
 OUTSIDE, INSIDE = "198.51.100.7:40001", "192.168.1.5:5060"
-CALLEE = "203.0.113.8:5062"  # of the default policy, behind a NAT as well
+CALLEE = "203.0.113.8:5062"  # callee of the default policy, also behind NAT
 CARRIERS = {"members": {"north": {"uri": "sip:192.0.2.50"}, "south": {"uri": "sip:192.0.2.51"}}}
 NUMBER = "sip:+4930123456@example.com"
 ASKS_WHO_CALLS = ("residential", "spending_caps", "two_carriers")
@@ -31,7 +30,7 @@ NAMED, WITHHELD = "sip:alice@example.com", "sip:anonymous@anonymous.invalid"
 
 
 class Rules:
-    """Stands for the tables of dynamic routing: every number has the same carriers."""
+    """A stub for the dynamic routing tables that gives every number the same carriers."""
 
     def __init__(self, kit: PolicyKit) -> None:
         self.members = kit.world.worker.features[Gateways].named("carriers").members
@@ -44,7 +43,7 @@ class Rules:
 
 
 def kit_of(policy: Path) -> PolicyKit:
-    """A policy with what its configuration gives it, and somebody to call."""
+    """Return a `PolicyKit` for a policy, with its configuration and a reachable callee."""
     if policy == DEFAULT:
         kit = PolicyKit(policy)
         for user in ("+4930123456", "112"):
@@ -63,11 +62,11 @@ def kit_of(policy: Path) -> PolicyKit:
 @pytest.mark.parametrize("policy", POLICIES, ids=lambda path: path.stem)
 @pytest.mark.parametrize("uri", [NUMBER, *FOR_HELP])
 @pytest.mark.parametrize("caller", [NAMED, WITHHELD])
-def test_a_call_comes_about_and_ends(policy, uri, caller):
+def test_call_is_established_and_ended(policy, uri, caller):
     kit = kit_of(policy)
     headers = {"Contact": f"<sip:alice@{INSIDE}>", "P-Preferred-Identity": f"<{NAMED}>"}
     *_, invite = kit.request("INVITE", uri, caller=caller, source=OUTSIDE, headers=headers)
-    if policy.stem in ASKS_WHO_CALLS:  # it has asked for a password
+    if policy.stem in ASKS_WHO_CALLS:  # the INVITE was challenged
         line = credentials(invite.message, "INVITE", uri, "alice", "wonderland")
         headers["Proxy-Authorization"] = line.partition(": ")[2]
         *_, invite = kit.request("INVITE", uri, caller=caller, source=OUTSIDE, headers=headers)

@@ -1,4 +1,4 @@
-"""What happens every day, by the policies that people copy: no 500, and no call is lost."""
+"""The documented and shipped policies handle common situations without a 500."""
 
 from __future__ import annotations
 
@@ -31,20 +31,20 @@ METHODS = ("SUBSCRIBE", "MESSAGE", "OPTIONS", "NOTIFY", "PUBLISH", "REFER", "INF
 
 
 def asked(kit: PolicyKit, method: str, uri: str, **more: object) -> list[Sent]:
-    """A phone of ours asks, with its password if it has to."""
+    """Send a request from a local user, authenticating if challenged."""
     return kit.request(method, uri, caller=ALICE, password="secret", **more)
 
 
 def call(kit: PolicyKit, status: int = 0, **headers: str) -> list[Sent]:
-    """Bob is called, and his phone answers."""
+    """Call Bob, whose phone responds with `status`, or rings until timeout if it is 0."""
     kit.register(BOB, PHONE)
     sent = asked(kit, "INVITE", BOB)
     ringing = [each for each in sent if str(each).startswith("192.0.2.2:5060 INVITE")]
-    if not ringing:  # an example that knows nobody, or calls somebody else
+    if not ringing:  # this example does not route to Bob's phone
         return sent
     if not status:
         kit.answer(ringing[0], 180)
-        return kit.advance(200)  # beyond timer C, for who waits for that
+        return kit.advance(200)  # past timer C, for policies that wait for it
     return kit.answer(ringing[0], status, headers=headers)
 
 
@@ -72,13 +72,13 @@ SITUATIONS: dict[str, Callable[[PolicyKit], list[Sent]]] = {
 
 @pytest.mark.parametrize("policy", POLICIES, ids=NAMES)
 @pytest.mark.parametrize("situation", SITUATIONS)
-def test_nobody_gets_a_500(tmp_path, policy, situation):
+def test_common_situation_causes_no_500(tmp_path, policy, situation):
     script = tmp_path / "routing.py"
     script.write_text(policy)
     users = {"+4930555100": "secret"}
     routes = {"": ["north", "south"]}
     sets = {name: CARRIERS for names in SETS.findall(policy) for name in names if name}
-    sets.setdefault("carriers", CARRIERS)  # of the routes
+    sets.setdefault("carriers", CARRIERS)  # used by the routes
     kit = PolicyKit(script, users=users, profiles=["caller", "trunk"], gateways=sets, routes=routes)
     kit.database.script("""
         CREATE TABLE routes (prefix TEXT, gateway TEXT, cost INTEGER);
@@ -107,8 +107,8 @@ BOX = f"192.0.2.20:5060 INVITE {BOB.partition('@')[0]}@192.0.2.20"
         ("OPTIONS", "192.0.2.1:5060 200 OK"),
     ],
 )
-def test_the_provider_s_page(tmp_path, situation, told):
-    """By its two files as they stand there."""
+def test_provider_guide_example_routes_calls(tmp_path, situation, told):
+    """Uses the two files exactly as printed in docs/provider.md."""
     for name, text in zip(("sipherd.toml", "routing.py"), PROVIDER, strict=False):
         (tmp_path / name).write_text(text)
     certificate(tmp_path, "sip.example.com", stem="tls")

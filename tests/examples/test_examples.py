@@ -1,4 +1,4 @@
-"""The policies of conf/examples do what their texts say (--rewrite takes over what they did)."""
+"""The policies in conf/examples match their transcripts; --rewrite updates these."""
 
 from pathlib import Path
 
@@ -13,7 +13,7 @@ SCRIPTS = sorted(EXAMPLES.glob("*.py"))
 
 
 @pytest.mark.parametrize("path", FILES, ids=lambda path: path.stem)
-def test_example(path, request):
+def test_example_matches_transcript(path, request):
     transcript = Transcript()
     text = play(path, transcript)
     if request.config.getoption("--rewrite"):
@@ -24,7 +24,7 @@ def test_example(path, request):
 
 
 @pytest.mark.parametrize("script", SCRIPTS, ids=lambda path: path.stem)
-def test_every_example_has_a_configuration_and_a_text(script, tmp_path):
+def test_every_example_has_configuration_and_transcript(script, tmp_path):
     settings = script.with_suffix(".toml").read_text()
     copy = tmp_path / "s.toml"
     copy.write_text(settings)

@@ -1,4 +1,4 @@
-"""What keepalived is told of the server, whatever that says of itself."""
+"""The tell-keepalived script turns the server's health into a keepalived priority."""
 
 import subprocess
 from pathlib import Path
@@ -18,7 +18,7 @@ FAILOVER = Path(__file__).resolve().parents[2] / "conf" / "failover"
         ("0 serving\n1 not serving: the server stops", "-254"),
     ],
 )
-def test_keepalived_prefers_who_has_everything(tmp_path, said, told):
+def test_keepalived_prefers_fully_synced_node(tmp_path, said, told):
     server, health = tmp_path / "sipherd", tmp_path / "health"
     server.write_text(f'#!/bin/sh\necho "$@" >"{tmp_path}/words"\ncat <<\'END\'\n{said}\nEND\n')
     server.chmod(0o755)
@@ -31,6 +31,6 @@ def test_keepalived_prefers_who_has_everything(tmp_path, said, told):
     assert (tmp_path / "words").read_text() == "health -c FILE --watch\n"
 
 
-def test_both_speak_of_the_same_file():
+def test_script_config_and_unit_use_same_health_file():
     for name in ("tell-keepalived", "keepalived.conf", "sipherd-health.service"):
         assert "/run/sipherd-health" in (FAILOVER / name).read_text(), name

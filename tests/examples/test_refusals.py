@@ -1,4 +1,4 @@
-"""Why did this call fail? Six cases have six answers, with the shipped policies as they are."""
+"""The history explains six different kinds of failure under the shipped policies."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def kit_of(script: str, **more: object) -> PolicyKit:
 
 
 def answers(kit: PolicyKit, about: bytes) -> list[str]:
-    """What is known afterwards: the last event first."""
+    """Return the history texts about a user, newest first."""
     history = History.create(None, SMALLEST)
     for event in kit.world.log.kept:
         history.add(event)
@@ -89,7 +89,7 @@ def nobody_of_that_name() -> str:
     return answers(kit, b"nobody")[0]
 
 
-def test_six_cases_give_six_answers():
+def test_six_failures_have_six_distinct_explanations():
     found = {
         "refused here: wrong password": wrong_password(),
         "no phone is registered since": registration_ran_out(),

@@ -1,4 +1,4 @@
-"""Each cell of the table in SECURITY.md: who may do what, played with the shipped policy."""
+"""Checks each cell of the permission table in SECURITY.md against the shipped policy."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ SENDERS = {
 
 
 def cells() -> Iterator[tuple[str, str, str]]:
-    """What, who, and yes or no."""
+    """Yield (action, sender, "yes" or "no") for each cell of the table."""
     text = (ROOT / "SECURITY.md").read_text()
     table = text.partition("## Who may do what")[2].partition("\n## ")[0]
     rows = [
@@ -42,7 +42,7 @@ def cells() -> Iterator[tuple[str, str, str]]:
 
 
 class Office:
-    """Somebody wants something of an office where the shipped policy decides."""
+    """A server with the shipped policy that gets requests from one kind of sender."""
 
     def __init__(self, folder: Path, who: str) -> None:
         text = (EXAMPLES.parent / "routing.py").read_text()
@@ -73,7 +73,7 @@ class Office:
         ]
 
     def call_of_others(self) -> Sent:
-        """Carol calls Bob."""
+        """Start a call from Carol to Bob and return the forwarded INVITE."""
         self.kit.register(CAROL, f"sip:carol@{CAROLS_PHONE}")
         call = {"caller": CAROL, "source": CAROLS_PHONE, "password": "pw"}
         return self.kit.request("INVITE", BOB, **call)[-1]
@@ -127,10 +127,10 @@ def take(office: Office) -> bool:
 
 
 def end(office: Office) -> bool:
-    """Everybody knows the names of the call, and nobody the Route that the server has signed."""
+    """Try to end a call knowing its Call-ID and tags, but not the server's signed Route."""
     kit, invite = office.kit, office.call_of_others()
     answer = kit.answer(invite, 200)[-1].message
-    if office.who == "operators":  # dlg_end_dlg has the worker of the call do this
+    if office.who == "operators":  # dlg_end_dlg makes the call's worker do this
         tracker = kit.world.worker.dialogs
         ((key, _),) = tracker.store.table.scan(0, 100)[0]
         own_requests = OwnRequests(kit.world.worker, tracker)
@@ -164,7 +164,7 @@ ACTIONS: dict[str, Callable[[Office], bool]] = {
 
 
 @pytest.mark.parametrize(("what", "who", "answer"), [cell for cell in cells() if cell[2] != "–"])
-def test_a_cell(tmp_path, what, who, answer):
+def test_policy_matches_permission_table_cell(tmp_path, what, who, answer):
     assert answer in ("yes", "no")
     assert ACTIONS[what](Office(tmp_path, who)) == (answer == "yes")
 

@@ -1,4 +1,4 @@
-"""Plays a text against a script of conf/examples, with the kit that operators have.
+"""Runs a transcript against a policy in conf/examples, using the public `PolicyKit`.
 
     kit residential users=alice:wonderland profiles=trunk
     request INVITE sip:bob@example.com password=wonderland
@@ -6,19 +6,23 @@
     192.0.2.1:5060 100 Trying
     192.0.2.2:5060 INVITE sip:bob@192.0.2.2:5060
 
-Commands, one a line, `----`, what the proxy sent, an empty line; lines with # are comments.
+A block has one command per line, `----`, the messages that the proxy sent, and an empty line. Lines
+starting with # are comments. The commands are:
 
-kit SCRIPT [users=NAME:PASSWORD,…] [profiles=NAME,…]   comes first
-register USER CONTACT [source=] [q=]     a phone in the location table
-alias ADDRESS ADDRESS · address GROUP NETWORK [info=]  rows of the database
-request METHOD URI [from= source= password= headers="A: b|C: d"]
-answer ADDRESS STATUS [headers=]         whoever is at ADDRESS answers its last INVITE, BYE, …
-follow METHOD [listener=]                the caller of the last 2xx sends a request inside the call
-hangup · wait SECONDS                    the caller cancels; time passes
-show NAME…                               these headers of what is sent from now on
-gateway NAME [up=] [calls=]              a gateway of its [gateways] is down (up=) or so full
-size PROFILE VALUE · log                 members of a profile; the events of the log
-left                                     transactions there are
+    kit SCRIPT [users=NAME:PASSWORD,…] [profiles=NAME,…]   must come first
+    register USER CONTACT [source=] [q=]   add a binding
+    alias ADDRESS ADDRESS                  add an alias row
+    address GROUP NETWORK [info=]          add an address row
+    request METHOD URI [from= source= password= headers="A: b|C: d"]
+    answer ADDRESS STATUS [headers=]       respond to the last request sent to ADDRESS
+    follow METHOD [listener=]              in-dialog request from the caller of the last 2xx
+    hangup                                 the caller cancels
+    wait SECONDS                           advance the time
+    show NAME…                             also print these headers from now on
+    gateway NAME [up=] [calls=]            mark a gateway down (up=) or set its call count
+    size PROFILE VALUE                     print the size of a profile
+    log                                    print the log events
+    left                                   print the remaining transactions and timers
 """
 
 from __future__ import annotations
@@ -37,7 +41,7 @@ SIGNED = re.compile(r"(;did=|;k=|;tag=|nonce=\")[0-9a-f.-]{8,}")
 
 
 class Transcript:
-    """One text being played."""
+    """The interpreter state of one transcript."""
 
     def __init__(self) -> None:
         self.kits: list[PolicyKit] = []
@@ -57,7 +61,7 @@ class Transcript:
         return self.kits[-1]
 
     def run(self, block: list[str]) -> list[str]:
-        """Commands, one a line; the lines they print."""
+        """Run a block of commands and return their output lines."""
         return [line for command in block for line in perform(self.verbs, command)]
 
     def told(self, sent: list[Sent]) -> list[str]:
@@ -145,5 +149,5 @@ class Transcript:
 
 
 def headers_of(text: str) -> dict[str, str]:
-    """Header lines joined by |."""
+    """Parse header lines separated by | into a dictionary."""
     return dict(line.split(": ", 1) for line in text.split("|") if line)

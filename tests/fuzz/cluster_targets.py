@@ -1,4 +1,4 @@
-"""A node of a cluster under whatever a peer with a valid key may send."""
+"""Fuzz targets for a cluster node that receives arbitrary data from an authenticated peer."""
 
 from __future__ import annotations
 
@@ -25,12 +25,12 @@ from tests.fuzz.frames import BODIES, WALL, sealed
 from tests.simulation.store import MemoryStore
 
 KNOWN = encode_bindings([Binding(b"sip:a@192.0.2.1", b"c", 1)])
-# A beat, a question and an answer: the link is up, and changes are taken.
+# BEAT, HELLO and WELCOME bring the link up, so that changes are accepted.
 EACH = [sealed(kind, BODIES[kind]) for kind in (FrameKind.BEAT, FrameKind.HELLO, FrameKind.WELCOME)]
 
 
 def frame(data: bytes) -> None:
-    """A frame is refused, or says the same when it is written again."""
+    """Check that a frame is rejected or survives an encode/decode round trip."""
     try:
         read = frames.decode(data)
     except BadFrame:
@@ -45,7 +45,7 @@ def frame(data: bytes) -> None:
 
 
 def location_records(data: bytes) -> None:
-    """Bytes are no record, or one that merges with itself and prunes to something sound."""
+    """Check that a location record is rejected, or merges with itself and prunes validly."""
     form = BindingsCodec()
     if not form.sound(data):
         return
@@ -60,7 +60,7 @@ def location_records(data: bytes) -> None:
 
 
 def dialog_records(data: bytes) -> None:
-    """Bytes are no record, or one that everything can be done with that is done with calls."""
+    """Check that a dialog record is rejected or supports every dialog operation."""
     form = DialogCodec()
     if not form.sound(data):
         return
@@ -85,7 +85,7 @@ def dialog_records(data: bytes) -> None:
 
 
 def node() -> Cluster:
-    """Node 1 of two, which node 2 has just greeted."""
+    """Return node 1 of two, just after the handshake with node 2."""
     settings = Settings(node=1, peers=(2,), tables=(1, 2, 3), tags=("vip",))
     cluster = Cluster(settings, MemoryStore(100), HybridClock(), 1)
     for data in EACH:
@@ -96,7 +96,7 @@ def node() -> Cluster:
 
 
 def peer(data: bytes) -> None:
-    """The first byte is a kind, the rest its body: the node goes on, and what it holds is sound."""
+    """Feed a node a frame (kind byte, then body) and check that its state stays valid."""
     cluster = node()
     kind, body = data[0] if data else 0, data[1:]
     for sequence, epoch in ((0, 1), (1, 1), (2**64 - 1, 1), (1, 2)):
@@ -111,7 +111,7 @@ def peer(data: bytes) -> None:
 
 
 def check(cluster: Cluster) -> None:
-    """What a node holds and says of itself is sound."""
+    """Assert that a node's records and status are valid."""
     store = cluster.replication.store
     assert isinstance(store, MemoryStore)
     for (table, _), body in store.records.items():

@@ -1,4 +1,4 @@
-"""Seeds and mutations: every message of the suite, and what goes wrong with messages."""
+"""Fuzzing seeds from the test suite's messages, and mutation strategies for them."""
 
 from __future__ import annotations
 

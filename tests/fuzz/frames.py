@@ -1,4 +1,4 @@
-"""What a peer may send, as bytes to mutate: one good frame of each kind."""
+"""Fuzzing seeds for cluster frames: one valid frame of each kind."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ WALL = 1_700_000_000_000
 
 
 def location() -> bytes:
-    """A record with a binding and a tombstone."""
+    """Return a location record with a binding and a tombstone."""
     live, gone = Binding(b"sip:a@192.0.2.1", b"call", 7), Binding(b"sip:b@192.0.2.1")
     live.version, live.origin, live.instance, live.reg_id = WALL << 16, 1, b"<urn:uuid:1>", 1
     gone.version, gone.origin, gone.flags, gone.expires = WALL << 16 | 1, 1, REMOVED, 1
@@ -40,7 +40,7 @@ def location() -> bytes:
 
 
 def dialog() -> bytes:
-    """The record of a call that is up, with another callee that had rung."""
+    """Return the record of a confirmed dialog that also had another early branch."""
     return encode_dialog(
         DialogRecord(
             b"call\0tag",
@@ -94,7 +94,7 @@ BODIES = {
 
 
 def sealed(kind: int, body: bytes, sequence: int = 1, epoch: int = 1) -> bytes:
-    """A frame of node 2 to node 1 whose checksums are right, whatever its body is."""
+    """Build a frame from node 2 to node 1 with valid checksums around any body."""
     return encode(Frame(kind, 1, 2, 1, epoch, sequence, body))
 
 
@@ -103,7 +103,7 @@ SEEDS = [sealed(kind, body) for kind, body in BODIES.items()]
 
 @st.composite
 def mutated(draw: st.DrawFn) -> tuple[int, bytes]:
-    """A kind and a body of it, with a few bytes changed, cut out or put in."""
+    """Draw a frame kind and its body with a few bytes changed, deleted or inserted."""
     kind = draw(st.sampled_from(sorted(BODIES)))
     body = bytearray(BODIES[kind])
     for _ in range(draw(st.integers(0, 4))):

@@ -1,6 +1,6 @@
-"""What the fuzzers drive: each takes any bytes and fails only by an assertion or a crash.
+"""Fuzz targets. Each accepts any bytes and fails only with an assertion or a crash.
 
-Used by hypothesis (`test_properties.py`) and by atheris (`python -m tests.fuzz.run TARGET`).
+Used by Hypothesis (`test_properties.py`) and by Atheris (`python -m tests.fuzz.run TARGET`).
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ OURS = b"Via: SIP/2.0/UDP 192.0.2.1;branch=z9hG4bKours\r\n"
 
 
 def answer_of(call: Callable[..., Any], *arguments: object) -> object:
-    """What a call returns, or what it complains of."""
+    """Return a call's result, or the reason and status of its `BadMessage`."""
     try:
         return call(*arguments)
     except BadMessage as error:
@@ -39,7 +39,7 @@ def answer_of(call: Callable[..., Any], *arguments: object) -> object:
 
 
 def scan(data: bytes) -> None:
-    """The scanner never fails, and finds the Call-ID that the parser finds."""
+    """Check that the scanner never fails and finds the same Call-ID as the parser."""
     assert scanner.classify(data) in (0, 1, 2)
     packed = scanner.find_call_id(data)
     stun.stun_binding_response(data, SOURCE)
@@ -52,7 +52,7 @@ def scan(data: bytes) -> None:
 
 
 def parse(data: bytes) -> None:
-    """A message is read whole or refused with a status; a refusal can be answered."""
+    """Check that a message parses fully or is rejected with a valid error response."""
     try:
         judge(data)
     except BadMessage as error:
@@ -64,7 +64,7 @@ def parse(data: bytes) -> None:
 
 
 def parse_uri(data: bytes) -> None:
-    """A URI that can be read equals itself, has one key, and reads the same again."""
+    """Check that a parsed URI equals its reparsed self and has a stable AoR key."""
     try:
         parsed = uri.parse_uri(data)
     except BadMessage:
@@ -88,7 +88,7 @@ def _essence(parsed: message.Message) -> tuple[object, ...]:
 
 
 def _others(parsed: message.Message) -> list[tuple[bytes, bytes]]:
-    """Every header but Via and Max-Forwards, byte for byte."""
+    """Return the raw bytes of every header except Via and Max-Forwards."""
     found = []
     for index in range(parsed.header_count):
         number, name, value, end, _ = parsed.span(index)
@@ -98,7 +98,7 @@ def _others(parsed: message.Message) -> list[tuple[bytes, bytes]]:
 
 
 def parse_credentials(data: bytes) -> None:
-    """Credentials are refused, or have one reading: what they say, said again, is the same."""
+    """Check that credentials are rejected or survive a format/parse round trip."""
     try:
         found = credentials.parse_credentials(data)
     except BadMessage as error:
@@ -129,7 +129,7 @@ def parse_credentials(data: bytes) -> None:
 
 
 def rebuild(data: bytes) -> None:
-    """What is forwarded or answered says what came in; the rest is untouched."""
+    """Check that forwarding and responding preserve everything that they should not change."""
     try:
         parsed = message.parse(data)
     except BadMessage:
@@ -240,7 +240,7 @@ def _fields(value: object, names: list[str]) -> object:
 
 
 def reading(modules: dict[str, ModuleType], data: bytes) -> list[object]:
-    """Everything that one build of the core makes of some bytes."""
+    """Return all results that one build of the SIP core produces for some bytes."""
     sip, scan_, uri_ = modules["message"], modules["scanner"], modules["uri"]
     headers_, patching_ = modules["headers"], modules["patching"]
     source = modules["address"].Address.parse(b"198.51.100.66", 40000)

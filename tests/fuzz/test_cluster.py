@@ -14,20 +14,20 @@ ENOUGH = settings(
 
 @ENOUGH
 @given(made=frames.mutated())
-def test_frames(made):
+def test_mutated_frames_round_trip_or_are_rejected(made):
     cluster_targets.frame(frames.sealed(*made))
 
 
 @ENOUGH
 @given(made=frames.mutated())
-def test_a_node_survives_its_peer(made):
+def test_node_survives_mutated_frames(made):
     kind, body = made
     cluster_targets.peer(bytes([kind]) + body)
 
 
 @ENOUGH
 @given(places=st.lists(st.tuples(st.integers(0, 300), st.integers(0, 255)), max_size=4))
-def test_location_records(places):
+def test_mutated_location_records_are_handled(places):
     data = bytearray(frames.location())
     for at, value in places:
         data[at % len(data)] = value
@@ -36,7 +36,7 @@ def test_location_records(places):
 
 @ENOUGH
 @given(places=st.lists(st.tuples(st.integers(0, 700), st.integers(0, 255)), max_size=4))
-def test_dialog_records(places):
+def test_mutated_dialog_records_are_handled(places):
     data = bytearray(frames.dialog())
     for at, value in places:
         data[at % len(data)] = value
@@ -44,17 +44,17 @@ def test_dialog_records(places):
 
 
 @pytest.mark.parametrize("data", frames.SEEDS)
-def test_good_frames(data):
+def test_valid_frames_pass_the_targets(data):
     cluster_targets.frame(data)
     cluster_targets.peer(data)
 
 
 @pytest.mark.parametrize("kind", sorted(frames.BODIES))
-def test_good_bodies(kind):
+def test_valid_bodies_pass_the_peer_target(kind):
     cluster_targets.peer(bytes([kind]) + frames.BODIES[kind])
 
 
-def test_the_node_under_test_takes_changes():
+def test_fuzzed_node_accepts_valid_changes():
     cluster = cluster_targets.node()
     cluster.step(frames.sealed(FrameKind.DATA, frames.BODIES[FrameKind.DATA]), 10, frames.WALL + 10)
     store = cluster.replication.store

@@ -1,4 +1,4 @@
-"""Mutated messages against the targets, and the compiled core against its own sources."""
+"""Runs the fuzz targets on mutated input, and compares compiled modules with their sources."""
 
 from __future__ import annotations
 
@@ -24,26 +24,26 @@ def pure() -> dict[str, ModuleType]:
 
 @ENOUGH
 @given(data=corpus.messages)
-def test_messages(data):
-    """The scanner agrees with the parser, which reads or refuses; what was read can be rebuilt."""
+def test_mutated_messages_pass_the_targets(data):
+    """The scanner agrees with the parser, and every parsed message can be rebuilt."""
     for target in (targets.scan, targets.parse, targets.rebuild):
         target(data)
 
 
 @ENOUGH
 @given(data=corpus.uris)
-def test_uris(data):
+def test_mutated_uris_pass_the_target(data):
     targets.parse_uri(data)
 
 
 @ENOUGH
 @given(data=corpus.credentials)
-def test_credentials(data):
+def test_mutated_credentials_pass_the_target(data):
     targets.parse_credentials(data)
 
 
 @pytest.mark.parametrize("data", corpus.SEEDS)
-def test_seeds(data):
+def test_seeds_pass_all_targets(data):
     for target in targets.TARGETS.values():
         target(data)
 
@@ -53,7 +53,7 @@ def compiled() -> dict[str, ModuleType]:
 
 
 @pytest.mark.compiled
-def test_the_twin_is_the_source(pure):
+def test_pure_build_is_python_and_compiled_build_is_not(pure):
     for name in NAMES:
         assert str(pure[name].__file__).endswith(".py")
         assert str(compiled()[name].__file__).endswith(".so")
@@ -61,19 +61,19 @@ def test_the_twin_is_the_source(pure):
 
 @pytest.mark.compiled
 @pytest.mark.parametrize("data", corpus.SEEDS)
-def test_both_builds_read_the_seeds_alike(pure, data):
+def test_both_builds_parse_seeds_identically(pure, data):
     assert targets.reading(compiled(), data) == targets.reading(pure, data)
 
 
 @pytest.mark.compiled
 @ENOUGH
 @given(data=corpus.messages)
-def test_both_builds_read_messages_alike(pure, data):
+def test_both_builds_parse_messages_identically(pure, data):
     assert targets.reading(compiled(), data) == targets.reading(pure, data)
 
 
 @pytest.mark.compiled
 @ENOUGH
 @given(data=corpus.uris | corpus.values | corpus.credentials)
-def test_both_builds_read_values_alike(pure, data):
+def test_both_builds_parse_header_values_identically(pure, data):
     assert targets.reading(compiled(), data) == targets.reading(pure, data)

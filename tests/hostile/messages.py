@@ -1,4 +1,4 @@
-"""Hostile inputs that concern the parser, by name, with the verdict each must get."""
+"""Named malicious parser inputs, each with its expected result."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ CSeq: 7 OPTIONS
 
 @dataclass(frozen=True)
 class Hostile:
-    """`verdict` is 0 when the message may be read, else the status it is refused with."""
+    """A malicious input; `verdict` is the status that rejects it, or 0 if it must parse."""
 
     name: str
     verdict: int
@@ -31,7 +31,7 @@ def with_lines(lines: str = "", body: bytes = b"") -> bytes:
 
 
 def without(line: str, lines: str = "", first: str = FIRST) -> bytes:
-    """The usual message with `lines` in place of the one that begins with `line`."""
+    """Build the default message with the header named `line` replaced by `lines`."""
     kept = [one for one in HEADERS.splitlines(keepends=True) if not one.startswith(line + ":")]
     return wire(first + "".join(kept) + lines)
 

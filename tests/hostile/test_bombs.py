@@ -1,7 +1,7 @@
-"""Phones registered at each other: one datagram must not become thousands (RFC 5393).
+"""Forking amplification: one datagram must not become thousands (RFC 5393).
 
-Every AoR here has the others of this server as its contacts, so each request that the proxy
-sends comes back to it for somebody else, which is no loop.
+Each AoR has other AoRs of this server as its contacts, so every forwarded request comes back for a
+different user. That is a spiral, not a loop.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from tests.scenarios.world import World, address
 PROXY = "192.0.2.100:5060"
 BOMBER = address("192.0.2.66:5060")
 USERS = 12
-# Hops of as many branches as a request may have at a time, for as many groups as may be tried.
+# The maximum breadth times the number of hops that a request may spiral.
 PARALLEL = bounds.MAX_BREADTH * (bounds.SPIRALS + 2)
 TELEPHONES = 10
 
@@ -39,7 +39,7 @@ def datagram(method: str, user: str, *lines: str) -> bytes:
 
 
 def plant(world: World, qs: bool) -> None:
-    """Register every user at ten others."""
+    """Register each user with ten other users as its contacts."""
     for number in range(USERS):
         others = [other for other in range(USERS) if other != number][:TELEPHONES]
         contacts = [
@@ -51,7 +51,7 @@ def plant(world: World, qs: bool) -> None:
 
 
 def explode(world: World, data: bytes) -> int:
-    """How many datagrams the proxy sends because of one, and what comes of those."""
+    """Deliver a datagram and return how many the proxy sends as a result, including spirals."""
     proxy: Address = address(PROXY)
     sent = 0
     waiting = [(data, BOMBER)]
@@ -65,20 +65,20 @@ def explode(world: World, data: bytes) -> int:
 
 
 @pytest.mark.parametrize("method", ["ACK", "CANCEL", "INVITE", "MESSAGE"])
-def test_contacts_tried_at_once(tmp_path, method):
+def test_parallel_forking_amplification_is_limited(tmp_path, method):
     world = World(tmp_path, capacity=100_000)
     plant(world, qs=False)
     assert explode(world, datagram(method, "u0")) < 4 * PARALLEL
 
 
 @pytest.mark.parametrize("method", ["INVITE", "MESSAGE"])
-def test_contacts_tried_one_after_the_other(tmp_path, method):
+def test_serial_forking_amplification_is_limited(tmp_path, method):
     world = World(tmp_path, capacity=100_000)
     plant(world, qs=True)
     assert explode(world, datagram(method, "u0")) < 4 * PARALLEL * TELEPHONES
 
 
-def test_long_texts_are_not_remembered(tmp_path):
+def test_long_uris_are_not_cached(tmp_path):
     world = World(tmp_path)
     length = bounds.REMEMBERED_BYTES
     world.deliver(datagram("REGISTER", "u0", "Contact: <sip:u0@192.0.2.7>"), BOMBER)
@@ -93,7 +93,7 @@ def test_long_texts_are_not_remembered(tmp_path):
     assert all(len(text) <= length for text in world.worker.literals)
 
 
-def test_a_chain_of_contacts_ends(tmp_path):
+def test_chain_of_contacts_stops_at_spiral_limit(tmp_path):
     world = World(tmp_path)
     for number in range(60):
         contact = f"Contact: <sip:u{number + 1}@example.com;maddr=192.0.2.100>"

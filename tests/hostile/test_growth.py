@@ -1,6 +1,6 @@
-"""Reading takes time that grows with the size, no faster: else one datagram stops a worker.
+"""Parsing time must be linear in the input size, or one datagram could stall a worker.
 
-What is compared is the time of a small input with that of a large one, whatever the machine.
+The tests compare the times of a small and a large input, so machine speed does not matter.
 """
 
 from __future__ import annotations
@@ -18,9 +18,9 @@ from proxy.sip.message import parse
 from proxy.sip.parse_error_response import refusal
 from proxy.sip.sdp import read_description
 
-SMALL = 8_400  # too long for a header line, as the large one is
-TIMES = 7  # as large
-AT_MOST = 3 * TIMES  # as long; what grows with the square takes TIMES * TIMES
+SMALL = 8_400  # already over the header line limit, like the large input
+TIMES = 7  # size ratio of the large input
+AT_MOST = 3 * TIMES  # allowed time ratio; quadratic growth would be TIMES * TIMES
 SOURCE = Address.parse(b"198.51.100.66", 40_000)
 
 
@@ -39,7 +39,7 @@ def message(line: bytes, body: bytes = b"") -> bytes:
 
 
 def take(data: bytes) -> None:
-    """Read a message, or say why not."""
+    """Parse a message and its SDP, or build the error response."""
     try:
         read_description(parse(data))
     except BadMessage as error:
@@ -72,7 +72,7 @@ INPUTS: dict[str, tuple[Callable[[bytes], object], Callable[[int], bytes]]] = {
 
 
 def seconds(read: Callable[[bytes], object], data: bytes) -> float:
-    """The shortest time of some."""
+    """Return the shortest CPU time of five runs."""
     times = []
     for _ in range(5):
         before = time.thread_time()
@@ -83,6 +83,6 @@ def seconds(read: Callable[[bytes], object], data: bytes) -> float:
 
 
 @pytest.mark.parametrize("name", INPUTS)
-def test_time_grows_with_the_size(name):
+def test_parse_time_grows_linearly(name):
     read, made = INPUTS[name]
     assert seconds(read, made(TIMES * SMALL)) < AT_MOST * seconds(read, made(SMALL))

@@ -1,7 +1,7 @@
-"""Mutated messages leave nothing behind: counted in living objects, not in pages of the system.
+"""Mutated messages must not leak memory, measured in live objects rather than pages.
 
-`loadtests/reliability/mutate.py` asks the same of a running server, which takes a million messages:
-only then has its allocator seen its highest tide.
+`loadtests/reliability/mutate.py` checks the same on a running server, which needs a million
+messages for the allocator to reach its high-water mark.
 """
 
 from __future__ import annotations
@@ -22,13 +22,13 @@ from tests.scenarios.world import World
 
 BATCH = 50
 ROUND = 4_000
-KEPT = 0.05  # blocks per mutant; an address seen for the first time is remembered, up to a bound
+KEPT = 0.05  # allowed blocks per message; new addresses are cached up to a limit
 CALLER = Address.parse(b"127.0.0.1", 22_000)
 CONTACT = "Contact: <sip:callee@127.0.0.1:22001>\r\nExpires: 7200\r\n"
 
 
 class Flood:
-    """A proxy under mutants that all come from one address; nobody answers what it sends."""
+    """A proxy that gets mutated messages from one address and no responses."""
 
     def __init__(self, folder: Path) -> None:
         self.world = World(folder, listeners=("127.0.0.1:5060",))
@@ -40,7 +40,7 @@ class Flood:
         self.world.core.receive_batch([(0, CALLER.sockaddr, 0, data)])
 
     def round(self, watch: Callable[[bytes], object] = len) -> int:
-        """So many mutants, and the time until all is over; the blocks that are in use then."""
+        """Send `ROUND` mutated messages, let all timers expire, and return the blocks in use."""
         chance = self.mutator.chance
         for sent in range(ROUND):
             self.number += 1
@@ -70,7 +70,7 @@ def flood(tmp_path: Path) -> Iterator[Flood]:
 
 
 @pytest.mark.compiled
-def test_mutants_leave_nothing_behind(flood):
+def test_mutated_messages_leak_no_memory(flood):
     flood.round()
     before = flood.round()
     assert flood.round() - before < KEPT * ROUND
@@ -78,7 +78,7 @@ def test_mutants_leave_nothing_behind(flood):
 
 
 @pytest.mark.compiled
-def test_the_count_sees_what_is_kept(flood):
+def test_leak_check_detects_retained_objects(flood):
     kept: list[bytes] = []
     before = flood.round()
     assert flood.round(kept.append) - before > KEPT * ROUND
@@ -102,10 +102,10 @@ def phone(number: int) -> None:
     RULES.methods_of(b"INVITE, X%d" % number)
 
 
-@pytest.mark.compiled  # to reach a bound takes plain Python long
+@pytest.mark.compiled  # pure Python is too slow to reach the limits
 @pytest.mark.parametrize(("look", "most"), [(host, 65_536), (login, 1_024), (phone, 1_024)])
-def test_what_is_remembered_for_speed_has_a_bound(look, most):
-    """At a full memory all is forgotten: after so many more it is as full as before."""
+def test_caches_have_a_size_limit(look, most):
+    """A full cache is cleared, so after another `most` entries it has the same size."""
     for number in range(most):
         look(number)
     before = sys.getallocatedblocks()

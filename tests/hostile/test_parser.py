@@ -1,4 +1,4 @@
-"""The parser against reliability's list of hostile inputs: the verdict, and nothing else."""
+"""The parser gives each malicious input the expected result and nothing crashes."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def test_names_are_unique():
 
 
 @pytest.mark.parametrize("case", INPUTS, ids=named)
-def test_verdict(case):
+def test_input_is_accepted_or_rejected_as_expected(case):
     if case.verdict == 0:
         judge(case.data)
         return
@@ -38,7 +38,7 @@ def test_verdict(case):
 
 
 @pytest.mark.parametrize("case", INPUTS, ids=named)
-def test_nothing_else_falls_over_it(case):
+def test_scanner_and_error_response_survive_input(case):
     assert classify(case.data) in (0, 1, 2)
     assert find_call_id(case.data) >= -1
     assert call_id_hash(case.data) >= 0
@@ -61,7 +61,7 @@ READ = [case for case in INPUTS if case.verdict == 0 and case.name != "headers_1
 
 
 @pytest.mark.parametrize("case", READ, ids=named)
-def test_what_is_read_can_be_forwarded_and_answered(case):
+def test_accepted_input_can_be_forwarded_and_responded_to(case):
     message = parse(case.data)
     fixed = top_via_fixed(message, SOURCE)
     sent = parse(
@@ -92,8 +92,8 @@ SMUGGLED = ["X-Bypass-me", "Route", "P-Asserted-Identity", "Call-ID", "To", "Con
 
 
 @pytest.mark.parametrize("name", SMUGGLED)
-def test_every_byte_between_name_and_colon(name):
-    """CVE-2020-28361: what one parser takes for another header, the next one obeys."""
+def test_byte_before_colon_cannot_smuggle_a_header(name):
+    """CVE-2020-28361: one parser sees an unknown header, and the next one obeys it."""
     kept = "".join(
         line for line in HEADERS.splitlines(keepends=True) if not line.startswith(name + ":")
     )
@@ -107,24 +107,24 @@ def test_every_byte_between_name_and_colon(name):
             message = parse(data)
         except BadMessage:
             continue
-        # Read as that very header and passed on as such ...
+        # Either it is parsed and forwarded as that same header ...
         if message.named(name.encode()):
             assert byte in b"\t :"
             colons = b":: " if byte == ord(":") else b": "
             assert name.encode() + colons + value.encode() + b"\r\n" in message.data
-        # ... or as one with another name, which is a token.
+        # ... or as a different header whose name is a valid token.
         else:
             longer = name.encode() + bytes((byte,))
             assert message.named(longer) == [value.encode()]
 
 
-def test_null_users_stay_apart():
+def test_users_with_escaped_nul_have_distinct_aors():
     users = [b"null-%00-null", b"%00", b"%00%00", b"null-", b"null--null"]
     keys = {aor_key(parse_uri(b"sip:" + user + b"@example.com")) for user in users}
     assert len(keys) == len(users)
 
 
-def test_keepalives_and_stun_are_told_apart():
+def test_keepalives_stun_and_sip_are_distinguished():
     binding = b"\x00\x01\x00\x00\x21\x12\xa4\x42" + bytes(12)
     for data in (b"", b"\x00", b"\r", b"x", b"\r\n", b"\r\n\r\n", bytes(4)):
         assert classify(data) == 0

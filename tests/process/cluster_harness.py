@@ -1,4 +1,4 @@
-"""Real servers that are nodes of one cluster, and what tests ask of them."""
+"""Helpers that run real servers as cluster nodes and query their state."""
 
 from __future__ import annotations
 
@@ -26,11 +26,11 @@ tags = { vip = "backup" }
 
 
 class Pair:
-    """Makes nodes of one cluster; `more` is what [cluster] says besides."""
+    """A factory of nodes for one cluster; `more` adds [cluster] settings."""
 
     def __init__(self, make: Make) -> None:
         self.make = make
-        self.port = free_port(2)  # of messages, and of beats
+        self.port = free_port(2)  # data and heartbeat ports
         self.secret = "0123456789abcdef"
 
     def node(self, number: int, peers: str, more: str = "insecure = true") -> Server:
@@ -57,7 +57,7 @@ def status(server: Server) -> dict[str, Any]:
 
 
 def peer_of(server: Server) -> dict[str, Any]:
-    """The other node as the first one of a pair lists it."""
+    """Return a node's clusterer_list entry for its first peer."""
     found: dict[str, Any] = server.ctl("clusterer_list")["Clusters"][0]["Nodes"][0]
     return found
 
@@ -73,7 +73,7 @@ def register(server: Server, user: str, cseq: int = 1, expires: int = 600) -> No
 
 
 def knows(server: Server, user: str) -> bool:
-    """Asked by a command that needs no fork, for tests ask until it does."""
+    """Return True if a user is registered, using a command that is cheap enough to poll."""
     answer = ask(server.runtime, "ul_show_contact", ["location", user])
     assert "result" in answer or answer["error"]["message"] == "AOR not found", answer
     return "result" in answer
@@ -90,7 +90,7 @@ def are_equal(one: Server, other: Server) -> bool:
 
 
 def clusterer(server: Server) -> int:
-    """The process, once a dead one has been replaced."""
+    """Return the clusterer's PID, waiting until a killed one has been replaced."""
 
     def found() -> int:
         pid = server.children().get("clusterer", 0)

@@ -1,4 +1,4 @@
-"""Real servers, ended with the test."""
+"""Fixtures for real servers that are stopped after each test."""
 
 from __future__ import annotations
 

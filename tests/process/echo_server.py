@@ -1,11 +1,11 @@
-"""The real supervisor, timekeeper and control; workers that are real, or do as they are told."""
+"""The real supervisor, timekeeper and control processes, with real or scripted workers."""
 
 # ruff: noqa: E402
 from __future__ import annotations
 
 import gc
 
-gc.disable()  # until the first fork, as `sipherd run` has it
+gc.disable()  # until the first fork, as in `sipherd run`
 
 import os
 import select
@@ -26,7 +26,7 @@ BEAT_MS = 100
 
 
 def echo(child: Child) -> int:
-    """Answer each datagram with this process's number, or misbehave as it asks."""
+    """Reply to each datagram with this process's PID, or misbehave as it requests."""
     member = socket.socket(fileno=child.sockets[0][0])
     poll = select.poll()
     for fd in (member.fileno(), child.stop_fd, child.parent_fd):
@@ -58,7 +58,7 @@ def obey(child: Child, data: bytes) -> bytes:
 
 
 def deaf(child: Child) -> int:
-    """Live on whatever is asked."""
+    """Keep sending heartbeats and ignore the request to stop."""
     while True:
         child.beat()
         select.poll().poll(BEAT_MS)

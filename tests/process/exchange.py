@@ -1,4 +1,4 @@
-"""Calls through a real server, step by step."""
+"""Step-by-step calls through a real server."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ CALLS = 12
 
 
 class Exchange:
-    """A server, a phone that calls and one that is called."""
+    """A server with a caller and a registered callee."""
 
     def __init__(self, server: Server, stack: ExitStack) -> None:
         self.server = server
@@ -24,7 +24,7 @@ class Exchange:
         self.ringing: list[Packet] = []
 
     def ring(self, count: int = CALLS) -> None:
-        """Calls that ring, and nobody answers yet."""
+        """Start `count` calls and leave them ringing."""
         for _ in range(count):
             invite = self.alice.invite("bob")
             self.alice.send(invite)
@@ -35,7 +35,7 @@ class Exchange:
             self.ringing.append(request)
 
     def finish(self) -> None:
-        """Answer all of them, acknowledge, and hang up."""
+        """Answer, ACK and hang up all ringing calls."""
         for invite, request in zip(self.invites, self.ringing, strict=True):
             self.bob.respond(request, 200, "OK")
             answer = self.alice.acknowledge(invite)

@@ -1,4 +1,4 @@
-"""A real server on a free port, and how tests talk to it."""
+"""A real server on a free port, and helpers to talk to it."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ SOURCES = Path(workers.__file__).parent.parent
 
 
 class Server(WarmServer):
-    """One server process with its children, whose workers may be others, by `echo_server`."""
+    """A server process tree whose workers can be replaced with stubs from `echo_server`."""
 
     def __init__(
         self, folder: Path, settings: str = "", worker: str = "echo", policy: str = ""
@@ -30,7 +30,7 @@ class Server(WarmServer):
             (folder / "policy.py").write_text(policy)
         super().__init__(folder, settings)
         self.worker = worker
-        self.program = SOURCES  # the folder that it is loaded from
+        self.program = SOURCES  # the source directory to run
 
     def launch(self) -> Self:
         self.log_path.touch()
@@ -44,11 +44,11 @@ class Server(WarmServer):
         return self
 
     def children(self) -> dict[str, int]:
-        """The processes by their title."""
+        """Return the PIDs of the child processes by title."""
         return {row["Type"]: row["PID"] for row in self.ctl("ps")["Processes"][1:]}
 
     def workers(self) -> list[int]:
-        """The three workers, once none of them is being replaced."""
+        """Return the PIDs of the three workers, waiting until none is being replaced."""
 
         def found() -> list[int]:
             return [pid for title, pid in sorted(self.children().items()) if "worker" in title]
@@ -62,7 +62,7 @@ class Server(WarmServer):
         return client
 
     def client_of(self, pid: int) -> socket.socket:
-        """A client whose datagrams reach worker `pid`."""
+        """Return a client socket whose datagrams reach worker `pid`."""
         for _ in range(200):
             client = self.client()
             if ask_pid(client) == pid:
@@ -79,7 +79,7 @@ def ask_pid(client: socket.socket, what: bytes = b"pid") -> int:
     return int(client.recv(100))
 
 
-# Without PATIENT a request is dropped that has waited half a second for a busy machine.
+# Without PATIENT, a request that waits half a second on a busy machine is dropped.
 SETTINGS = f"""
 [node]
 runtime_dir = "var"
@@ -97,7 +97,7 @@ capacity = 1000
 {PATIENT}[log]
 level = "debug"
 """
-# Where somebody is to hang, or to be deaf.
+# Short timeouts, for tests in which a worker hangs or ignores the request to stop.
 HASTY = SETTINGS.replace("hang_seconds = 10", "hang_seconds = 1").replace(
     "grace_seconds = 5", "grace_seconds = 1"
 )

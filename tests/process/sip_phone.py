@@ -1,4 +1,4 @@
-"""A telephone that sends OPTIONS to a real server and waits for answers."""
+"""A phone that sends OPTIONS to a real server and waits for the responses."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from loadtests.phones.phone import Phone
 from loadtests.phones.wire import Packet
 from tests.process.process_harness import Server
 
-HERE = "127.0.0.1"  # the domain of a server that has no other
+HERE = "127.0.0.1"  # the server's domain if none is configured
 
 
 def options(user: str, call_id: str, port: int) -> bytes:
@@ -19,7 +19,7 @@ def options(user: str, call_id: str, port: int) -> bytes:
 
 
 class Asker(Phone):
-    """A Call-ID decides which worker it meets, whoever reads the socket."""
+    """A phone that sends OPTIONS. The Call-ID selects the worker, whichever one reads it."""
 
     def __init__(self, server: Server, host: str = HERE) -> None:
         super().__init__("a", ("127.0.0.1", server.port), host)
@@ -27,14 +27,14 @@ class Asker(Phone):
         self.known_lost = 0
 
     def question(self, user: str, call_id: str) -> None:
-        """Ask for somebody, and do not wait."""
+        """Send OPTIONS for a user without waiting for the response."""
         self.send(options(user, call_id, self.port))
 
     def is_answered(self, call_id: str, within_s: float) -> bool:
         return self.are_answered({call_id}, within_s)
 
     def are_answered(self, call_ids: set[str], within_s: float) -> bool:
-        """Whether each gets its answer, but for those that the server counts as lost."""
+        """Return True if every request gets a response, except those counted as dropped."""
         missing = set(call_ids)
 
         def was_last(got: Packet) -> bool:
@@ -44,9 +44,10 @@ class Asker(Phone):
         return self.find(was_last, within_s) is not None or len(missing) <= self.lost()
 
     def lost(self) -> int:
-        """What was lost since it was asked last, because a worker got no processor.
+        """Return the number of datagrams dropped since the last call because of CPU starvation.
 
-        It held another's inbox then, or stood still for two seconds: no setting prevents either.
+        A starved worker may hold another's inbox or stall for two seconds; no setting prevents
+        either.
         """
         before = self.known_lost
         counted = self.node.ctl("get_statistics", "inbox_full", "stale_datagrams")

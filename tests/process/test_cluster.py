@@ -1,4 +1,4 @@
-"""Two real servers that tell each other what they know, and what happens when one misbehaves."""
+"""Replication between two real servers, including crashes and control commands."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ from workers.storage.subscribers import add_user
 pytestmark = pytest.mark.compiled
 
 
-def test_what_is_registered_at_one_is_known_at_the_other(two):
+def test_registrations_replicate_in_both_directions(two):
     one, other = two
     register(one, "alice")
     register(other, "bob")
@@ -52,7 +52,7 @@ def test_what_is_registered_at_one_is_known_at_the_other(two):
     assert "node down" in wait_for(lambda: other.log if "node down" in other.log else "")
 
 
-def test_a_killed_clusterer_goes_on_with_nothing_lost(two):
+def test_killed_clusterer_loses_no_registration(two):
     one, other = two
     for number in range(40):
         register(one, f"u{number}")
@@ -66,7 +66,7 @@ def memory(server: Server) -> str:
     return (server.runtime / "cluster.json").read_text()
 
 
-def test_only_with_the_right_keys(pair, tmp_path):
+def test_node_with_wrong_key_cannot_replicate(pair, tmp_path):
     pairs = [zmq.curve_keypair() for _ in range(3)]
     for number, (_, secret) in enumerate(pairs, 1):
         (tmp_path / f"{number}.key").write_bytes(secret)
@@ -96,7 +96,7 @@ def test_only_with_the_right_keys(pair, tmp_path):
 # -- commands -------------------------------------------------------------------------------------
 
 
-def test_operators(two):
+def test_clusterer_control_commands(two):
     one, other = two
     nodes = [{"node_id": 1, "Neighbours": [2]}, {"node_id": 2, "Neighbours": [1]}]
     wait_for(lambda: one.ctl("clusterer_list_topology")["Clusters"][0]["Nodes"] == nodes)
@@ -125,7 +125,7 @@ def test_operators(two):
     wait_for(lambda: knows(other, "carol"))
 
 
-def test_what_operators_switched_off_stays_off_when_the_clusterer_dies(
+def test_disabled_states_survive_clusterer_crash(
     two,
 ):
     one, other = two
@@ -144,7 +144,7 @@ def test_what_operators_switched_off_stays_off_when_the_clusterer_dies(
     other.signal(signal.SIGHUP)
     wait_for(lambda: other.ctl("clusterer_list")["Clusters"][0]["Nodes"])
     one.stop()
-    one.start()  # a new server begins as its file says
+    one.start()  # a restarted server goes by its configuration
     assert wait_for(lambda: status(one)["synced"])
     assert all(each["enabled"] == "yes" for each in capabilities(one))
 
@@ -156,10 +156,10 @@ def replace_clusterer(server: Server) -> None:
     wait_for(lambda: server.ctl("cluster_status")["Epoch"] > epoch)
 
 
-def test_a_full_disk_does_not_stop_the_clusterer(two):
+def test_full_disk_does_not_stop_clusterer(two):
     one, other = two
     beside = one.runtime / "cluster.new"
-    beside.mkdir()  # nothing can be written there any more
+    beside.mkdir()  # makes writing the file fail
     before = memory(one)
     replace_clusterer(one)
     register(one, "alice")
@@ -177,14 +177,14 @@ def capabilities(server: Server) -> list[dict[str, Any]]:
     return found
 
 
-def test_nodes_come_and_go(two):
+def test_removed_node_is_ignored_until_reload(two):
     one, other = two
     assert one.ctl("clusterer_remove_node", 1, 2) == "OK"
     assert one.ctl("clusterer_list")["Clusters"][0]["Nodes"] == []
-    wait_for(lambda: statistic(one, "impostors") > 0)  # it is nobody any more
+    wait_for(lambda: statistic(one, "impostors") > 0)  # the removed node is now unknown
     register(one, "alice")
     assert not knows(other, "alice")
-    one.signal(signal.SIGHUP)  # the file has it still
+    one.signal(signal.SIGHUP)  # the configuration still lists it
     wait_for(lambda: knows(other, "alice"))
     one.file.write_text(one.file.read_text().replace(pair_url(one, 2), ""))
     one.signal(signal.SIGHUP)
@@ -214,13 +214,13 @@ def pair_url(server: Server, number: int) -> str:
         ("ul_cluster_sync", [], "No other node can be reached"),
     ],
 )
-def test_refusals(lonely, method, values, words):
+def test_invalid_cluster_commands_return_errors(lonely, method, values, words):
     assert words in refusal(lonely, method, *values)
 
 
 @pytest.fixture(scope="module")
 def lonely(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Server]:
-    """A node whose only peer is not there."""
+    """A node whose only peer is not running."""
     folder = tmp_path_factory.mktemp("lonely")
     pair = Pair(lambda settings, worker: Server(folder, settings, worker))
     server = pair.node(1, pair.url(2)).start()
@@ -234,13 +234,13 @@ def refusal(server: Server, method: str, *values: Any) -> str:
     return str(caught.value)
 
 
-def test_a_node_alone_says_so(make_server):
+def test_standalone_node_reports_no_cluster(make_server):
     server = make_server().start()
     assert "is in no cluster" in refusal(server, "cluster_status")
     assert "clusterer" not in server.children()
 
 
-def test_nodes_of_a_database(pair, make_server, tmp_path):
+def test_nodes_are_loaded_from_clusterer_table(pair, make_server, tmp_path):
     database = tmp_path / "nodes.db"
     rows = [
         (1, 1, 1, f"bin:127.0.0.1:{pair.port}", 1, "seed"),
@@ -284,13 +284,13 @@ def test_nodes_of_a_database(pair, make_server, tmp_path):
     assert peer_of(one)["state"] == "disabled"
     one.stop()
     database.rename(tmp_path / "away.db")
-    one.start()  # with the nodes as they were when the database was last there
+    one.start()  # uses the node list last read from the database
     wait_for(lambda: one.ctl("clusterer_list")["Clusters"])
     assert peer_of(one)["state"] == "disabled"
 
 
-def test_two_clusters_over_one_bus(pair):
-    """Nodes 1 and 2 share phones; all three share limits."""
+def test_two_clusters_share_one_bus(pair):
+    """Nodes 1 and 2 share registrations; all three share rate limits."""
 
     def further(*peers: int) -> str:
         urls = ", ".join(pair.url(number) for number in peers)
@@ -324,7 +324,7 @@ def one_list(server: Server) -> list[dict[str, Any]]:
     return found
 
 
-def test_nodes_with_other_secrets_refuse_each_other(make_server):
+def test_nodes_with_different_secrets_reject_each_other(make_server):
     pair = Pair(make_server)
     one = pair.node(1, pair.url(2)).start()
     pair.secret = "fedcba9876543210"
@@ -338,17 +338,17 @@ def test_nodes_with_other_secrets_refuse_each_other(make_server):
         assert pair.secret not in server.log
 
 
-# -- Registrations of two real servers: what is removed stays so, whatever dies or comes back -----
+# -- Removed registrations stay removed on both servers, despite crashes and restarts -------------
 
 
 def gauges(server: Server) -> tuple[int, int]:
-    """Registered users, and contacts."""
+    """Return the numbers of registered users and of contacts."""
     names = ["usrloc:registered_users", "usrloc:location-contacts"]
     found = server.ctl("get_statistics", names)
     return int(found[names[0]]), int(found[names[1]])
 
 
-def test_a_phone_that_leaves_anywhere_is_gone_everywhere(two):
+def test_unregistration_at_any_node_is_replicated(two):
     one, other = two
     for number in range(20):
         register(one, f"u{number}")
@@ -362,26 +362,26 @@ def test_a_phone_that_leaves_anywhere_is_gone_everywhere(two):
     wait_for(lambda: status(one)["tombstones"] == status(other)["tombstones"] == 11)
 
 
-def test_a_frozen_node_brings_nothing_back(two):
-    """Its clusterer has old registrations on the way that the other has removed meanwhile."""
+def test_frozen_node_does_not_restore_removed_bindings(two):
+    """Its clusterer holds unsent registrations that the other node has since removed."""
     one, other = two
     register(one, "alice")
     wait_for(lambda: knows(other, "alice"))
     os.kill(clusterer(other), signal.SIGSTOP)
     try:
-        register(other, "alice", cseq=2)  # noted, and nobody is told
+        register(other, "alice", cseq=2)  # recorded, but not replicated yet
         register(other, "bob")
-        time.sleep(0.005)  # of two nodes' changes in one millisecond neither is the later one
+        time.sleep(0.005)  # changes on two nodes within one millisecond have no order
         register(one, "alice", cseq=3, expires=0)
         register(one, "bob", cseq=2, expires=0)
     finally:
         os.kill(clusterer(other), signal.SIGCONT)
-    # Equal they may be for a moment before that clusterer has looked at what it missed.
+    # The nodes may briefly be equal before that clusterer has processed its backlog.
     wait_for(lambda: gauges(one) == gauges(other) == (0, 0))
     wait_for(lambda: are_equal(one, other))
 
 
-def test_a_server_that_comes_back_with_its_old_table(two):
+def test_restart_with_old_table_does_not_restore_removed_binding(two):
     one, other = two
     for user in ("alice", "bob"):
         register(other, user)
@@ -401,7 +401,7 @@ def test_a_server_that_comes_back_with_its_old_table(two):
     assert not knows(other, "alice")
 
 
-def test_nothing_accepted_is_lost_while_processes_die(two):
+def test_no_registration_is_lost_while_clusterers_are_killed(two):
     one, other = two
     for number in range(60):
         register(one if number % 2 else other, f"u{number}")
@@ -413,7 +413,7 @@ def test_nothing_accepted_is_lost_while_processes_die(two):
     wait_for(lambda: are_equal(one, other))
 
 
-# -- Users and domains that are written into one node's database are there at the other -----------
+# -- Subscribers and domains in one node's database are replicated to the other -------------------
 
 
 MORE = """insecure = true
@@ -438,7 +438,7 @@ def domains(server: Server) -> list[str]:
     return [each["name"] for each in server.ctl("domain_dump")["Domains"]]
 
 
-def test_rows_reach_the_other_node_and_those_who_read_them(make_server):
+def test_provisioned_rows_replicate_and_take_effect(make_server):
     pair = Pair(make_server)
     one = pair.node(1, pair.url(2), MORE)
     other = pair.node(2, pair.url(1), MORE)

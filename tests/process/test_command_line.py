@@ -1,4 +1,4 @@
-"""`sipherd ctl` as people and programs call it."""
+"""`sipherd ctl` in a terminal and in a pipe."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ ENVIRONMENT = {**os.environ, "PYTHONPATH": str(SOURCES)}
 
 
 def at_terminal(*words: str, folder: Path) -> str:
-    """What a command writes to a terminal."""
+    """Run `sipherd ctl` on a pseudo-terminal and return its output."""
     ours, theirs = pty.openpty()
     with open(ours, "rb", buffering=0) as screen:
         subprocess.run(
@@ -27,12 +27,12 @@ def at_terminal(*words: str, folder: Path) -> str:
         try:
             while piece := screen.read(65_536):
                 said += piece
-        except OSError:  # how Linux says that the other end is closed
+        except OSError:  # Linux reports a closed pty this way
             pass
     return said.decode().replace("\r\n", "\n")
 
 
-def test_people_get_tables_and_programs_get_json(server):
+def test_output_is_table_on_terminal_and_json_in_pipe(server):
     words = ["-c", str(server.file), "ps"]
     piped = subprocess.run([*COMMAND, *words], capture_output=True, check=True, env=ENVIRONMENT)
     rows = json.loads(piped.stdout)["Processes"]
@@ -52,7 +52,7 @@ def test_people_get_tables_and_programs_get_json(server):
     assert refused.startswith("sipherd: AOR not found.")
 
 
-def test_who_reads_only_the_beginning_ends_it_quietly(server):
+def test_broken_pipe_prints_no_error(server):
     reader, writer = os.pipe()
     os.close(reader)
     words = [*COMMAND, "-c", str(server.file), "ps"]
@@ -61,7 +61,7 @@ def test_who_reads_only_the_beginning_ends_it_quietly(server):
     assert found.stderr == b""
 
 
-def test_the_configuration_below_this_folder_comes_before_the_installed_one(server):
+def test_local_configuration_takes_precedence_over_installed(server):
     (server.folder / "conf").mkdir()
     text = server.file.read_text().replace('"var"', f'"{server.runtime}"')
     (server.folder / "conf/sipherd.toml").write_text(text)

@@ -1,4 +1,4 @@
-"""Each malloc of a process that converses over a socket fails once: nobody waits for ever."""
+"""Each malloc in a control connection fails once, and no client is left hanging."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from loadtests.nodes.warm_start import WarmProcess, WarmStarter
 from tests.process.process_harness import PATIENCE_S, wait_for
 
 LINE = b"hello\n"
-HIGHEST = 150  # of some 120 from a connection to its answer
+HIGHEST = 150  # about 120 mallocs occur between connection and reply
 SERVER = """
 import asyncio, os, socket, sys
 from workers.control.connections import Connections
@@ -47,21 +47,21 @@ asyncio.run(serve())
 
 
 class Echo:
-    """A server in a process of its own, whose calls can be made to fail."""
+    """An echo server in its own process, with system call fault injection."""
 
     def __init__(self, folder: Path) -> None:
         self.faults = CallFaults(folder / "orders")
         environment = self.faults.environment(build_library(folder))
         self.starter = WarmStarter({**environment, "PYTHONMALLOC": "malloc"})
         self.path, self.script, self.log = (folder / name for name in ("sock", "echo.py", "log"))
-        self.log.touch()  # the process opens it, perhaps later than we look
+        self.log.touch()  # the process may open it after the first read here
         self.script.write_text(SERVER)
         self.process: WarmProcess | None = None
-        self.heard = 0  # bytes of its log
-        self.spoilt = False  # what listens may be what was not woken
+        self.heard = 0  # log bytes already read
+        self.spoilt = False  # a failed callback may have broken the listener
 
     def ready(self) -> WarmProcess:
-        """The process, a new one in the place of one that ended."""
+        """Return the server process, restarting it if it has exited or is broken."""
         if self.process is not None and not self.spoilt and self.answers():
             return self.process
         self.end()
@@ -72,7 +72,7 @@ class Echo:
         return self.process
 
     def told(self) -> bytes:
-        """What the process has said since, or the interpreter of its end."""
+        """Return the new log output, including any from the interpreter."""
         text = self.log.read_bytes()[self.heard :]
         self.heard += len(text)
         self.spoilt |= b"callback failed" in text
@@ -85,7 +85,7 @@ class Echo:
             self.told()
 
     def answers(self) -> bool:
-        """Whether it is there; TimeoutError when it is, and says nothing."""
+        """Return True if the server echoes a line; raise TimeoutError if it hangs."""
         with self.client() as client:
             return self.say(client, connect=True) == LINE
 
@@ -95,7 +95,7 @@ class Echo:
         return client
 
     def say(self, client: socket.socket, connect: bool) -> bytes:
-        """What comes back of a line; nothing when the connection ends."""
+        """Send a line and return the echo, or b"" if the connection closes."""
         try:
             if connect:
                 client.connect(str(self.path))
@@ -105,17 +105,17 @@ class Echo:
             return b""
 
     def conversation(self) -> tuple[WarmProcess, socket.socket]:
-        """The process, and a client that it has answered."""
+        """Return the server process and a client that has already received an echo."""
         for _ in range(2):
             process, client = self.ready(), self.client()
             if self.say(client, connect=True) == LINE:
                 return process, client
             client.close()
-            self.spoilt = True  # what the last fault broke hung up only now
+            self.spoilt = True  # a delayed effect of the previous fault
         raise AssertionError("a process that has had no fault does not answer")
 
     def fault(self, number: int, connected: bool) -> bool:
-        """Have the `number`-th malloc from now on fail; whether a line came back all the same."""
+        """Make the `number`-th malloc from now fail; return True if the echo still arrives."""
         process, client = self.conversation() if connected else (self.ready(), self.client())
         with client:
             self.faults.order("malloc", number)
@@ -123,7 +123,7 @@ class Echo:
             came = self.say(client, connect=not connected)
             self.faults.stop()
         assert came in {b"", LINE}
-        if not self.told() and not came:  # the connection has ended, and somebody has to say why
+        if not self.told() and not came:  # the connection closed, so a reason must be logged
             wait_for(lambda: self.told() or process.poll() is not None)
         return bool(came)
 
@@ -137,13 +137,13 @@ def shared_echo(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Echo]:
 
 @pytest.fixture
 def echo(shared_echo: Echo) -> Iterator[Echo]:
-    """With a process of its own."""
+    """The shared `Echo` with a new server process."""
     yield shared_echo
     shared_echo.end()
     shared_echo.process = None
 
 
 @pytest.mark.parametrize("connected", [False, True])
-def test_no_connection_is_lost_without_a_word(echo, connected):
+def test_malloc_failure_never_drops_connection_silently(echo, connected):
     came = [echo.fault(number, connected) for number in range(1, HIGHEST)]
     assert not all(came)

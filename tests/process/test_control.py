@@ -1,4 +1,4 @@
-"""The control socket with clients that mean no good, or nothing at all."""
+"""The control socket with idle and misbehaving clients."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def answers(server: Server) -> bool:
     return False
 
 
-def test_connections_that_say_nothing_keep_nobody_out(server):
+def test_idle_connections_do_not_block_other_clients(server):
     silent = [connection(server) for _ in range(100)]
     for client in silent[-50:]:
         client.send(b'{"jsonrpc"')
@@ -34,7 +34,7 @@ def test_connections_that_say_nothing_keep_nobody_out(server):
         client.close()
 
 
-def test_connections_that_do_not_read_keep_nobody_out(server):
+def test_clients_that_never_read_do_not_block_others(server):
     for number in range(200):
         contact = f"sip:{'x' * 400}@192.0.2.1"
         server.ctl("ul_add", "location", f"u{number}@x.example", contact, 3_600)
@@ -42,13 +42,13 @@ def test_connections_that_do_not_read_keep_nobody_out(server):
     deaf = [connection(server) for _ in range(70)]
     for client in deaf:
         client.sendall(line * 20)
-    for _ in range(20):  # while their answers are being made
+    for _ in range(20):  # while their responses are being built
         assert server.ctl("uptime")
     for client in deaf:
         client.close()
 
 
-def test_a_used_connection_outlives_those_that_are_not(server):
+def test_active_connection_outlives_idle_ones(server):
     with connection(server) as used, used.makefile("rb") as lines:
         idle = []
         for _ in range(150):
@@ -59,7 +59,7 @@ def test_a_used_connection_outlives_those_that_are_not(server):
         client.close()
 
 
-def test_a_folder_that_is_gone_is_a_sentence_and_ends_nothing(server):
+def test_missing_runtime_dir_is_logged_and_not_fatal(server):
     control = server.children()["control"]
     workers = server.workers()
     shutil.move(server.runtime, server.folder / "moved")

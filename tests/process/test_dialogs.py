@@ -1,4 +1,4 @@
-"""Tracked calls in a real server: caps over all workers, and calls whose workers are killed."""
+"""Dialog tracking in a real server: profile limits across workers, crashes and restarts."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ async def on_request(request):
 
 
 class Gateway(Phone):
-    """The callee of all calls, who answers what it is told to answer; and their caller."""
+    """The gateway that receives all calls and responds on request, plus the caller."""
 
     def __init__(self) -> None:
         super().__init__("gw", ("127.0.0.1", 0))
@@ -46,7 +46,7 @@ class Gateway(Phone):
         self.caller.send(self.sent[call])
 
     def finals(self, count: int) -> dict[str, Packet]:
-        """The final answers to that many INVITEs."""
+        """Wait for final responses to `count` INVITEs and return them by Call-ID."""
         found: dict[str, Packet] = {}
         while len(found) < count:
             packet = self.caller.final("INVITE")
@@ -54,7 +54,7 @@ class Gateway(Phone):
         return found
 
     def collect(self, method: str, count: int) -> None:
-        """Receive until that many calls have been heard of by a method."""
+        """Receive until requests of this method have arrived for `count` calls."""
         seen: set[str] = set()
         while len(seen) < count:
             packet = Packet(self.receive_raw(PATIENCE_S) or b"nothing")
@@ -67,7 +67,7 @@ class Gateway(Phone):
                     self.respond(packet, 200, "OK")
 
     def answer(self, status: int) -> None:
-        """Answer every INVITE."""
+        """Respond to every received INVITE with `status`."""
         for invite in self.invites.values():
             self.respond(invite, status, "Answer")
 
@@ -90,7 +90,7 @@ def size(server: Server) -> int:
 
 
 def make_calls(make_server: Make, gateway: Gateway) -> Server:
-    """A server, and ten times as many calls as the trunk takes, at once."""
+    """Start a server and send ten times as many concurrent calls as the trunk allows."""
     settings = (
         f'{SETTINGS}\n[dialog]\nenabled = true\ncapacity = 1000\nprofiles = ["trunk"]\n'
         f"delete_delay = 0\n"
@@ -102,7 +102,7 @@ def make_calls(make_server: Make, gateway: Gateway) -> Server:
     return server
 
 
-def test_a_cap_holds_over_all_workers_and_over_their_deaths(make_server, gateway):
+def test_profile_limit_holds_across_workers_and_crashes(make_server, gateway):
     server = make_calls(make_server, gateway)
     refused = gateway.finals(9 * CAP)
     assert {packet.status for packet in refused.values()} == {486}
@@ -137,7 +137,7 @@ def test_a_cap_holds_over_all_workers_and_over_their_deaths(make_server, gateway
     wait_for(lambda: size(server) == 0)
 
 
-def test_calls_outlive_the_server(make_server, gateway):
+def test_dialogs_survive_server_restart(make_server, gateway):
     server = make_calls(make_server, gateway)
     gateway.collect("INVITE", CAP)
     gateway.answer(200)

@@ -1,4 +1,4 @@
-"""The agent by which Pacemaker keeps sipherd, called as Pacemaker calls it."""
+"""The OCF resource agent for sipherd, invoked as Pacemaker invokes it."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ Agent = Callable[[str], int]
 
 @pytest.fixture
 def server(make_server: Make) -> Server:
-    """The files of a server that nobody has started."""
+    """A configured server that has not been started."""
     return make_server(SETTINGS)
 
 
@@ -53,11 +53,11 @@ def agent(server: Server, tmp_path: Path) -> Iterator[Agent]:
         return subprocess.run(command, env=environment, check=False, timeout=120).returncode
 
     yield call
-    if (tmp_path / "sipherd.pid").exists():  # from a start until a stop
+    if (tmp_path / "sipherd.pid").exists():  # exists between start and stop
         call("stop")
 
 
-def test_its_description_is_what_pacemaker_reads():
+def test_meta_data_lists_actions_and_parameters():
     told = subprocess.run([AGENT, "meta-data"], capture_output=True, check=True).stdout
     root = ElementTree.fromstring(told)
     assert {each.get("name") for each in root.iter("action")} >= {"start", "stop", "monitor"}
@@ -69,7 +69,7 @@ def test_its_description_is_what_pacemaker_reads():
     }
 
 
-def test_the_life_of_a_resource(agent, server):
+def test_start_monitor_and_stop_return_ocf_codes(agent, server):
     assert agent("validate-all") == SUCCESS
     assert agent("monitor") == NOT_RUNNING
     assert agent("start") == SUCCESS
@@ -80,7 +80,7 @@ def test_the_life_of_a_resource(agent, server):
     assert agent("monitor") == NOT_RUNNING
 
 
-def test_a_frozen_server_is_noticed_and_stopped(agent, server):
+def test_frozen_server_fails_monitor_and_can_be_stopped(agent, server):
     assert agent("start") == SUCCESS
     pids = [row["PID"] for row in server.ctl("ps")["Processes"]]
     for pid in pids:
@@ -91,7 +91,7 @@ def test_a_frozen_server_is_noticed_and_stopped(agent, server):
     assert agent("monitor") == NOT_RUNNING
 
 
-def test_a_server_that_cannot_start_says_why(agent, server):
+def test_failed_start_logs_the_reason(agent, server):
     server.file.write_text("nonsense\n" + server.file.read_text())
     server.log_path.touch()
     assert agent("start") == GENERIC
@@ -99,7 +99,7 @@ def test_a_server_that_cannot_start_says_why(agent, server):
 
 
 @pytest.mark.parametrize("missing", ["configuration", "program"])
-def test_where_it_is_not_installed_others_are_asked(agent, server, tmp_path, missing):
+def test_missing_installation_returns_not_installed(agent, server, tmp_path, missing):
     assert agent("start") == SUCCESS
     pid = server.ctl("ps")["Processes"][0]["PID"]
     (server.file if missing == "configuration" else tmp_path / "sipherd").unlink()
@@ -123,7 +123,7 @@ esac
 """
 
 
-def test_a_line_that_comes_in_pieces_is_one(agent, tmp_path):
+def test_health_line_arriving_in_pieces_is_read_whole(agent, tmp_path):
     (tmp_path / "sipherd").write_text(HALTING)
     assert agent("start") == SUCCESS
     assert (tmp_path / "serves").exists()

@@ -1,4 +1,4 @@
-"""The first ./run serves in plain Python, and goes on with the compiled modules when they come."""
+"""The first ./run serves in pure Python and switches to the compiled modules when built."""
 
 from __future__ import annotations
 
@@ -22,14 +22,14 @@ from tests.process.sip_phone import options
 from workers.storage.setup import create
 from workers.system.pure_python import LAST, PURE
 
-FIRST = ("arena.", "shared_code.", "socket_calls.")  # what plain Python cannot do
-PATIENCE_S = 120.0  # for a program to be loaded twice, on a busy machine
+FIRST = ("arena.", "shared_code.", "socket_calls.")  # modules with no pure Python version
+PATIENCE_S = 120.0  # allows loading the program twice on a busy machine
 
 pytestmark = pytest.mark.compiled
 
 
 def compiled() -> list[Path]:
-    """All compiled modules, the last one last."""
+    """Return all compiled modules, with `LAST` at the end."""
     found = [*SOURCES.glob("proxy/**/*.so"), *SOURCES.glob("workers/**/*.so")]
     last = f"{LAST.replace('.', '/')}."
     return sorted(found, key=lambda path: str(path.relative_to(SOURCES)).startswith(last))
@@ -37,7 +37,7 @@ def compiled() -> list[Path]:
 
 @pytest.fixture
 def clone(tmp_path: Path) -> Path:
-    """The sources, with what is compiled before the first start."""
+    """A copy of the sources with only the modules compiled before the first start."""
     folder = tmp_path / "clone"
     for package in ("proxy", "workers", "conf"):
         unwanted = shutil.ignore_patterns("*.so", "*.c")
@@ -54,7 +54,7 @@ def put(folder: Path, modules: list[Path]) -> None:
 
 
 def start(server: Server, clone: Path, **environment: str) -> None:
-    """As ./run does."""
+    """Start the server as ./run does."""
     command = [sys.executable, "-m", "workers", "run", "-c", str(server.file)]
     variables = {**os.environ, "PYTHONPATH": str(clone), **environment}
     with server.log_path.open("wb") as log:
@@ -62,11 +62,11 @@ def start(server: Server, clone: Path, **environment: str) -> None:
 
 
 def maps(server: Server) -> str:
-    """Everything that the supervisor has loaded."""
+    """Return the supervisor's memory map, which lists its loaded modules."""
     return Path(f"/proc/{server.pid}/maps").read_text()
 
 
-def test_a_call_outlives_the_one_change_from_plain_to_compiled(make_server, clone):
+def test_call_survives_switch_from_pure_to_compiled(make_server, clone):
     server = make_server(SETTINGS.replace("[node]", f'[node]\ndomains = ["{DOMAIN}"]'))
     *others, last = compiled()
     start(server, clone, **{PURE: "1"})
@@ -76,7 +76,8 @@ def test_a_call_outlives_the_one_change_from_plain_to_compiled(make_server, clon
         exchange = Exchange(server, stack)
         exchange.ring(2)
         put(clone, others)
-        os.kill(server.workers()[0], signal.SIGKILL)  # half of them lie there when it comes again
+        # it respawns while only some modules are compiled
+        os.kill(server.workers()[0], signal.SIGKILL)
         exchange.ring(1)
         put(clone, [last])
         server.signal(signal.SIGUSR2)
@@ -92,8 +93,8 @@ def test_a_call_outlives_the_one_change_from_plain_to_compiled(make_server, clon
     assert server.stop() == 0
 
 
-def test_without_being_told_it_does_not_serve_uncompiled(make_server, clone):
-    """Nor does it from a process that has loaded what there is."""
+def test_uncompiled_server_refuses_to_start_by_default(make_server, clone):
+    """The check also applies in a process that has preloaded the available modules."""
     server = make_server()
     put(clone, compiled()[:-1])
     (clone / "loadtests").symlink_to(SOURCES / "loadtests")
@@ -106,21 +107,21 @@ def test_without_being_told_it_does_not_serve_uncompiled(make_server, clone):
 
 
 @pytest.mark.parametrize("call", ["need_modules", "compile_modules || true"])
-def test_what_was_not_compiled_is_not_taken_for_built(tmp_path, call):
+def test_failed_compilation_removes_built_marker(tmp_path, call):
     for folder in ("proxy", "workers", ".ci", ".venv/bin"):
         (tmp_path / folder).mkdir(parents=True)
     shutil.copy(SOURCES / ".ci/prepare", tmp_path / ".ci")
     (tmp_path / "setup.py").touch()
     built = tmp_path / ".venv/.built"
     built.write_text("what an earlier compilation left")
-    python = tmp_path / ".venv/bin/python"  # a compiler that fails, then a server that loads
+    python = tmp_path / ".venv/bin/python"  # fails to compile, but runs everything else
     python.write_text('#!/bin/sh\n[ "$1" != setup.py ]\n')
     python.chmod(0o755)
     subprocess.run(["bash", "-c", f"source .ci/prepare; {call}"], cwd=tmp_path, check=False)
     assert not built.exists()
 
 
-# -- A server answers its first request as it does all later ones: by what the database holds -----
+# -- The very first request is already handled with the database's contents -----------------------
 
 
 POLICY = """
@@ -135,7 +136,7 @@ MODES = ("single-instance-no-db", "single-instance-sql-write-back")
 
 
 def first_answer(server: Server) -> bytes:
-    """The status line that somebody gets who asks from before the start on."""
+    """Send requests from before startup and return the first status line received."""
     asked = options("x", "first", 5060).replace(b"sip:x@127.0.0.1", b"sip:x@example.net")
     with server.client() as client:
         client.settimeout(0.01)
@@ -150,7 +151,7 @@ def first_answer(server: Server) -> bytes:
 
 
 @pytest.mark.parametrize("mode", MODES)
-def test_the_first_answer_goes_by_the_lists(make_server, mode):
+def test_first_request_uses_domain_and_address_tables(make_server, mode):
     server = make_server(SETTINGS + DATABASE.replace("MODE", mode), "sip", POLICY)
     create(f"sqlite:///{server.folder}/users.db")
     with closing(sqlite3.connect(server.folder / "users.db")) as database, database:
@@ -160,7 +161,7 @@ def test_the_first_answer_goes_by_the_lists(make_server, mode):
     assert first_answer(server) == b"SIP/2.0 200 True 7"
 
 
-def test_a_database_that_is_away_delays_nobody(make_server):
+def test_unreachable_database_does_not_delay_startup(make_server):
     away = DATABASE.replace("sqlite:///users.db", "mysql://x:y@127.0.0.1:1/x")
     server = make_server(SETTINGS + away.replace("MODE", MODES[0]), "sip", POLICY)
     server.launch()

@@ -1,4 +1,4 @@
-"""Gateways of a real server: carriers that are silent, refuse or answer, and an operator's word."""
+"""Gateways in a real server: unresponsive, rejecting and working carriers, and commands."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ pytestmark = pytest.mark.compiled
 
 
 def call(server: Server) -> Packet:
-    """The final answer to an INVITE."""
+    """Send an INVITE and return its final response."""
     with Phone("a", ("127.0.0.1", server.port)) as phone:
         phone.send(phone.invite(f"sip:1@127.0.0.1:{server.port}"))
         return phone.final()
@@ -46,7 +46,7 @@ def call(server: Server) -> Packet:
 
 @pytest.fixture
 def carriers() -> Iterator[Callable[[str], Party]]:
-    """Makes carriers that give all requests one answer, or none."""
+    """A factory of carriers that give one fixed response to all requests, or none."""
     with ExitStack() as stack:
 
         def make(says: str = "200 OK") -> Party:
@@ -57,7 +57,7 @@ def carriers() -> Iterator[Callable[[str], Party]]:
         yield make
 
 
-def test_a_call_gets_through_and_what_was_found_out_is_kept(make_server, carriers):
+def test_call_fails_over_and_gateway_state_is_kept(make_server, carriers):
     silent, busy, good = carriers(""), carriers("503 Busy"), carriers()
     members = "".join(
         f'{name} = {{ uri = "sip:{each.address}", calls = 10 }}\n'
@@ -143,7 +143,7 @@ async def on_request(request):
 """
 
 
-def test_each_resource_has_a_capacity_of_its_own(make_server, carriers):
+def test_each_load_balancer_resource_has_own_capacity(make_server, carriers):
     small, large = carriers(), carriers()
     settings = TABLES.replace("gateways.carriers", "gateways.media")
     server = make_server(
@@ -171,7 +171,7 @@ def test_each_resource_has_a_capacity_of_its_own(make_server, carriers):
     assert [call(server).status for _ in range(2)] == [200, 503]
 
 
-def test_nodes_together_bring_a_resource_no_more_calls(make_server, carriers):
+def test_resource_capacity_holds_across_nodes(make_server, carriers):
     bridge = carriers()
     pair = Pair(lambda text, worker: make_server(text, worker, CONFERENCES))
     tables = TABLES.replace("gateways.carriers", "gateways.media")
@@ -202,7 +202,7 @@ table = "dispatcher"
 """
 
 
-def test_gateways_that_are_new_at_a_start_get_its_first_call(make_server, carriers):
+def test_gateways_added_before_start_get_the_first_call(make_server, carriers):
     trunk = carriers()
     server = make_server(SETTINGS + TABLES, "sip", ROUTED)
     create(f"sqlite:///{server.folder}/routes.db")
@@ -211,7 +211,7 @@ def test_gateways_that_are_new_at_a_start_get_its_first_call(make_server, carrie
         server,
         "INSERT INTO dr_gateways (gwid, address) VALUES ('a', '127.0.0.1')",
         f"INSERT INTO dispatcher (setid, destination) VALUES (1, 'sip:{trunk.address}')",
-        *(rules.format(number) for number in range(5_000)),  # for reading them to take a while
+        *(rules.format(number) for number in range(5_000)),  # so that loading takes a while
     )
     server.start()
     wait_for(lambda: " gateways read " in server.log)
@@ -222,7 +222,7 @@ def test_gateways_that_are_new_at_a_start_get_its_first_call(make_server, carrie
     assert call(server).target == f"sip:{trunk.address}"
 
 
-def test_gateways_that_a_reload_adds_get_its_first_call(make_server, carriers):
+def test_gateways_added_by_reload_get_the_first_call(make_server, carriers):
     trunk = carriers()
     server = make_server(SETTINGS + TABLES, "sip", ROUTED)
     create(f"sqlite:///{server.folder}/routes.db")
@@ -235,7 +235,7 @@ def test_gateways_that_a_reload_adds_get_its_first_call(make_server, carriers):
     wait_for(lambda: " gateways read " in server.log)
     assert server.ctl("ul_flush") == "OK", "of a database that only has gateways"
     rules = "INSERT INTO dr_rules (groupid, prefix, gwlist) VALUES ('0', '{}', 'a')"
-    change(server, *map(rules.format, range(5_000)))  # for reading them to take a while
+    change(server, *map(rules.format, range(5_000)))  # so that loading takes a while
     server.file.write_text(server.file.read_text() + MORE)
     (server.folder / "policy.py").write_text(ROUTED.replace("request.routes()", '"trunks:1"'))
     server.signal(signal.SIGHUP)

@@ -1,4 +1,4 @@
-"""The generator of load keeps to the rules that it measures a server by."""
+"""The load generator follows the SIP rules by which it measures a server."""
 
 from __future__ import annotations
 
@@ -16,8 +16,8 @@ USERS = 10
 COPIED = re.compile(rb"^(Via|From|To|Call-ID|CSeq):.*\r\n", re.MULTILINE | re.IGNORECASE)
 
 
-def test_a_telephone_sends_no_register_while_another_is_unanswered():
-    """Whatever the rate, and however long the server takes (RFC 3261 §10.2)."""
+def test_no_new_register_while_previous_one_is_pending():
+    """This holds at any rate and any server delay (RFC 3261 §10.2)."""
     copies: Counter[tuple[bytes, bytes]] = Counter()
     overtaken = []
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as server:

@@ -1,4 +1,4 @@
-"""New workers take the place of old ones under calls and requests, and nobody outside notices."""
+"""New workers replace old ones under load, without any visible effect."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tests.process.exchange import CALLS, Exchange
 from tests.process.process_harness import PATIENCE_S, SETTINGS, Make, Server, wait_for
 from tests.process.sip_phone import Asker
 
-# The real worker is compiled through and through.
+# The real worker requires the compiled modules.
 pytestmark = pytest.mark.compiled
 
 
@@ -48,7 +48,7 @@ def one_by_reload(server: Server) -> None:
 
 
 @pytest.mark.parametrize(("change", "count"), [(more, 4), (fewer, 2), (one_by_reload, 1)])
-def test_calls_that_ring_are_answered_by_the_workers_that_have_them(exchange, change, count):
+def test_ringing_calls_are_completed_by_old_workers(exchange, change, count):
     exchange.ring()
     change(exchange.server)
     exchange.generation(2)
@@ -56,14 +56,14 @@ def test_calls_that_ring_are_answered_by_the_workers_that_have_them(exchange, ch
     assert sum(row.get("Generation") == 2 for row in rows) == count
     assert sum(row.get("Calls", 0) for row in rows if row.get("Generation") == 1) >= CALLS
     exchange.finish()
-    exchange.ring(3)  # and new ones by the new workers
+    exchange.ring(3)  # new calls go to the new workers
     exchange.finish()
-    # With their transactions, that is: nothing had to be recognised by its branch.
+    # The transactions survived: no response had to be forwarded statelessly.
     assert exchange.statistic("stateless_responses") == 0
     assert exchange.server.stop() == 0
 
 
-def test_what_is_asked_while_workers_change_is_answered_without_being_repeated(
+def test_requests_during_handover_need_no_retransmission(
     exchange,
 ):
     server = exchange.server
@@ -84,13 +84,14 @@ def test_what_is_asked_while_workers_change_is_answered_without_being_repeated(
 
 
 @pytest.mark.parametrize("change", [more, fewer])
-def test_what_the_old_workers_have_left_unread_is_answered_by_the_new(exchange, change):
-    """All of it: here no loss is excused, not even one that the server counts."""
+def test_new_workers_handle_requests_left_unread_by_old_ones(exchange, change):
+    """No loss is tolerated here, not even one that the server counts."""
     server = exchange.server
     for pid in server.workers():
         os.kill(pid, signal.SIGSTOP)
     with ExitStack() as stack:
-        phones = [stack.enter_context(Asker(server)) for _ in range(20)]  # for every socket
+        # enough to reach every socket
+        phones = [stack.enter_context(Asker(server)) for _ in range(20)]
         for number, phone in enumerate(phones):
             phone.question("any", f"u{number}")
         change(server)
@@ -99,13 +100,13 @@ def test_what_the_old_workers_have_left_unread_is_answered_by_the_new(exchange, 
             assert phone.final().get("call-id") == f"u{number}"
 
 
-def test_another_listener(exchange):
+def test_reload_moves_to_new_listen_address(exchange):
     server, other = exchange.server, free_port()
     exchange.ring(4)
     edit(server, f"127.0.0.1:{server.port}", f"127.0.0.1:{other}")
     server.signal(signal.SIGHUP)
     exchange.generation(2)
-    # What is new gets in by the new address only.
+    # New requests are accepted only on the new address.
     exchange.alice.send(exchange.alice.request("OPTIONS"))
     assert exchange.alice.expect(503).get("Retry-After")
     exchange.alice.send(exchange.alice.request("OPTIONS"), ("127.0.0.1", other))
@@ -119,7 +120,7 @@ def test_another_listener(exchange):
     assert server.log.count(" reloaded ") == reloaded
 
 
-def test_an_address_that_is_taken_refuses_the_reload(exchange):
+def test_reload_is_rejected_if_address_is_in_use(exchange):
     server = exchange.server
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as taken:
         taken.bind(("127.0.0.1", 0))
@@ -132,8 +133,8 @@ def test_an_address_that_is_taken_refuses_the_reload(exchange):
     assert "workers starting" not in server.log
 
 
-def test_term_lets_a_call_be_set_up_and_refuses_what_is_new(exchange):
-    """It has three seconds for that, so all that takes time and can be shown elsewhere is."""
+def test_sigterm_finishes_call_setup_and_rejects_new_calls(exchange):
+    """The server allows only three seconds, so slow checks are in other tests."""
     server, alice = exchange.server, exchange.alice
     exchange.ring(1)
     new = alice.invite("bob")
@@ -147,7 +148,7 @@ def test_term_lets_a_call_be_set_up_and_refuses_what_is_new(exchange):
 
 
 def wait_until_told(server: Server, *orders: WorkerCommand) -> None:
-    """Until each worker has seen its order, one of these, which it does at its next beat."""
+    """Wait until every worker has seen one of these commands, at its next heartbeat."""
     places = WorkerTable(Arena.join(str(server.runtime / "workers.table")))
 
     def is_told(place: int) -> bool:
@@ -157,7 +158,7 @@ def wait_until_told(server: Server, *orders: WorkerCommand) -> None:
     places.arena.close()
 
 
-def test_an_old_worker_that_is_killed_leaves_its_calls_to_their_branches(
+def test_calls_of_killed_old_worker_continue_statelessly(
     exchange,
 ):
     server = exchange.server
@@ -173,13 +174,13 @@ def test_an_old_worker_that_is_killed_leaves_its_calls_to_their_branches(
     assert exchange.statistic("stateless_responses") == CALLS
 
 
-def test_a_reload_waits_for_the_hand_over_before_it(exchange):
+def test_reload_waits_for_running_handover(exchange):
     server = exchange.server
     server.signal(signal.SIGTTIN)
     wait_for(lambda: "workers starting" in server.log)
     server.signal(signal.SIGHUP)
     exchange.generation(2)
-    exchange.generation(3)  # for the file says how many there are to be
+    exchange.generation(3)  # the reload restores the configured number of workers
     assert " reloaded edition=2" in server.log
     exchange.ring(2)
     exchange.finish()

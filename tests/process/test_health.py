@@ -1,4 +1,4 @@
-"""`sipherd health` and `GET /health` of real servers that freeze, start, or lose each other."""
+"""`sipherd health` and `GET /health` for frozen, starting and partitioned servers."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def frozen(*pids: int) -> Iterator[None]:
 
 
 def becomes(server: Server, status: HealthStatus, words: str) -> str:
-    """What the server says of itself once it says these words."""
+    """Wait for a health status whose reason contains `words`, and return the reason."""
 
     def found() -> str:
         seen = look(server.runtime)
@@ -41,7 +41,7 @@ def becomes(server: Server, status: HealthStatus, words: str) -> str:
     return str(wait_for(found))
 
 
-def test_whatever_freezes_is_noticed(make_server, monkeypatch):
+def test_any_frozen_process_makes_server_unhealthy(make_server, monkeypatch):
     server = make_server(SETTINGS.replace("hang_seconds = 10", "hang_seconds = 60"), "sip").start()
     becomes(server, HealthStatus.SERVING, "serving")
     worker, everybody = server.workers()[1], [server.pid, *server.children().values()]
@@ -64,7 +64,7 @@ def test_whatever_freezes_is_noticed(make_server, monkeypatch):
     becomes(server, HealthStatus.NOT_SERVING, "no server runs in")
 
 
-def test_a_database_that_cannot_be_reached(make_server):
+def test_unreachable_database_reports_not_synced(make_server):
     port = free_port()
     text = f'[storage]\nurls = ["mysql://u:p@127.0.0.1:{port}/x"]\n'
     mode = 'mode = "single-instance-sql-write-back"\n'
@@ -73,7 +73,7 @@ def test_a_database_that_cannot_be_reached(make_server):
     assert server.ctl("uptime")
 
 
-def test_nodes_that_are_cut_off(pair):
+def test_unreachable_peer_reports_not_synced(pair):
     first, other = both(pair.node(1, pair.url(2)), pair.node(2, pair.url(1)))
     becomes(first, HealthStatus.SERVING, "serving")
     with frozen(other.children()["clusterer"]):
@@ -82,10 +82,10 @@ def test_nodes_that_are_cut_off(pair):
     other.stop()
     assert (
         look(first.runtime).status is HealthStatus.SERVING
-    )  # it left in good order, and lacks nothing
+    )  # the peer shut down cleanly and no data is missing
 
 
-def test_balancers_ask_by_http(make_server):
+def test_http_health_endpoint_returns_200_or_503(make_server):
     port = free_port()
     server = make_server(SETTINGS + f'[metrics]\nlisten = "127.0.0.1:{port}"\n', "sip").start()
     wait_for(lambda: "metrics are served" in server.log)

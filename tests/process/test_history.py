@@ -1,4 +1,4 @@
-"""What happened to a phone is known after deaths, and at the node that takes over."""
+"""A phone's history survives process crashes and is available on the other node."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ ROLES = ("timekeeper", "control", "udp worker 1")
 
 
 def told(server: Server, about: str) -> list[str]:
-    """Nothing as long as the process that tells it is replaced."""
+    """Return the history texts for a name, or [] while the control process is restarting."""
     with suppress(SipherdError):
         return [each["event"] for each in server.ctl("history", about)["events"]]
     return []
@@ -28,11 +28,11 @@ def call_nobody(server: Server, caller: str) -> None:
         phone.ack_failure(invite, phone.expect(404))
 
 
-def test_both_nodes_know_it_whoever_dies(make_server):
+def test_history_is_replicated_and_survives_crashes(make_server):
     pair = Pair(make_server)
     one, other = both(pair.node(1, pair.url(2)), pair.node(2, pair.url(1)))
     register(one, "4930111")
-    register(one, "4930111", cseq=2)  # a refresh leaves no trace
+    register(one, "4930111", cseq=2)  # a refresh adds no event
     call_nobody(one, "4930111")
     for server in (one, other):
         wait_for(lambda server=server: len(told(server, "4930111")) == 2)

@@ -1,4 +1,4 @@
-"""Two real servers with an address each: a phone is called by the one where it registered."""
+"""Servers with separate addresses route a call via the phone's home node."""
 
 from __future__ import annotations
 
@@ -22,7 +22,8 @@ from tests.process.process_harness import Server, wait_for
 
 pytestmark = pytest.mark.compiled
 
-REPAIRED_S = Pace().repair / 1_000 + PATIENCE_S  # what is lost while nodes find their ways
+# time to repair changes lost while the nodes connect
+REPAIRED_S = Pace().repair / 1_000 + PATIENCE_S
 DIALOGS = "[dialog]\nenabled = true\n"
 HOMES = 'insecure = true\nhomes = { "127.0.0.1:AT1" = [1], "127.0.0.1:AT2" = [2] }\n'
 SITES = """insecure = true
@@ -37,12 +38,12 @@ homes = { "127.0.0.1:AT1" = [1, 2], "127.0.0.1:AT3" = [3, 4] }
 
 @pytest.fixture
 def ports() -> dict[int, int]:
-    """Of TCP, by the node."""
+    """The TCP port of each node."""
     return {1: free_port(), 2: free_port()}
 
 
 def place(nodes: dict[int, Server], ports: dict[int, int]) -> None:
-    """Tell all nodes the addresses of all, which are known once they are made."""
+    """Fill in the nodes' ports in all configurations, once the nodes have been created."""
     for number, server in nodes.items():
         text = server.file.read_text().replace("example.com", DOMAIN)
         for other, each in nodes.items():
@@ -67,7 +68,7 @@ def calls(server: Server) -> int:
     return int(server.ctl("get_statistics", [name])[name])
 
 
-def test_a_call_goes_by_the_home_of_the_phone(homes, ports):
+def test_call_is_routed_via_home_node_of_callee(homes, ports):
     one, two = homes
     with (
         Phone("caller", ("127.0.0.1", one.port)) as caller,
@@ -82,13 +83,13 @@ def test_a_call_goes_by_the_home_of_the_phone(homes, ports):
             talk(caller, phone)
         assert calls(one) == 4
         assert calls(two) == 0
-        natted.sock.connect(("127.0.0.1", two.port))  # its NAT admits nobody else
+        natted.sock.connect(("127.0.0.1", two.port))  # its NAT admits only this address
         talk(caller, natted)
         talk(natted, caller)
 
 
-def test_who_hangs_up_after_a_workers_death_stops_the_ringing_there(homes, ports):
-    """The CANCEL has no transaction any more, and goes where its INVITE went."""
+def test_cancel_after_worker_crash_reaches_home_node(homes, ports):
+    """The CANCEL matches no transaction, and follows the same route as its INVITE."""
     one, _ = homes
     with (
         Phone("caller", ("127.0.0.1", one.port)) as caller,
@@ -108,14 +109,14 @@ def test_who_hangs_up_after_a_workers_death_stops_the_ringing_there(homes, ports
         assert mobile.expect(method="CANCEL")
 
 
-def test_a_home_that_is_gone_costs_two_seconds(homes, ports):
+def test_unreachable_home_node_times_out_after_two_seconds(homes, ports):
     one, two = homes
     with Phone("caller", ("127.0.0.1", one.port)) as caller:
         with StreamPhone("mobile", ("127.0.0.1", ports[2])) as mobile:
             mobile.register()
             wait_for(lambda: knows(one, "mobile"))
         caller.send(caller.invite("mobile"))
-        assert caller.expect(480)  # its connection is closed
+        assert caller.expect(480)  # the phone's connection is closed
         frozen = [two.pid, *two.children().values()]
         for pid in frozen:
             os.kill(pid, signal.SIGSTOP)
@@ -135,7 +136,7 @@ def service() -> Iterator[PushService]:
 
 
 @pytest.mark.parametrize("wakes_at", [1, 2])
-def test_an_app_rings_wherever_it_wakes_up(make_server, ports, service, wakes_at):
+def test_app_rings_at_whichever_node_it_reconnects_to(make_server, ports, service, wakes_at):
     pair = Pair(make_server)
     more = f'{HOMES}[push]\nurl = "{service.url}"\n'
     one, two = pair.node(1, pair.url(2), more), pair.node(2, pair.url(1), more)
@@ -161,18 +162,18 @@ def test_an_app_rings_wherever_it_wakes_up(make_server, ports, service, wakes_at
 
 
 def has_met_all(server: Server) -> bool:
-    """Whether the nodes of both sites take its changes as they come."""
+    """Return True if the node is fully synced with all nodes of both sites."""
     clusters = server.ctl("cluster_status")["Clusters"]
     said = [[*each["nodes"].values()] for each in clusters if each["cluster_id"] == 3]
     return said == [[COMPLETE] * 3]
 
 
 def views(nodes: dict[int, Server]) -> str:
-    """What each node says of the others."""
+    """Return each node's cluster status as text."""
     return "".join(f"node {n}: {each.ctl('cluster_status')}\n" for n, each in nodes.items())
 
 
-def test_two_sites_with_a_pair_each(make_server):
+def test_calls_between_two_sites_with_a_pair_each(make_server):
     pair = Pair(make_server)
     partner = {1: 2, 2: 1, 3: 4, 4: 3}
     nodes = {}
@@ -198,7 +199,7 @@ def test_two_sites_with_a_pair_each(make_server):
         natted.register()
         for server, user in ((nodes[1], "natted"), (nodes[2], "natted"), (nodes[3], "caller")):
             assert wait_until(partial(knows, server, user), REPAIRED_S), server.log
-        natted.sock.connect(("127.0.0.1", nodes[3].port))  # its NAT admits nobody else
+        natted.sock.connect(("127.0.0.1", nodes[3].port))  # its NAT admits only this address
         caller.sock.connect(("127.0.0.1", nodes[1].port))
         talk(caller, natted)
         talk(natted, caller)

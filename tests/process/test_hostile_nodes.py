@@ -1,4 +1,4 @@
-"""Nodes that are on the list and lie, or do not answer: nothing they say is half believed."""
+"""Configured peers that send invalid frames or stop responding cannot corrupt a node."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ pytestmark = pytest.mark.compiled
 
 
 class Forger:
-    """Node 3 of a cluster: it is on the list, and says what it likes."""
+    """A configured peer (node 3) that sends arbitrary frames."""
 
     def __init__(self, port: int) -> None:
         self.bus = Bus(3, Endpoint("127.0.0.3", port), None)
@@ -52,7 +52,7 @@ class Forger:
         return data
 
 
-def test_a_hostile_node_changes_nothing(pair):
+def test_malicious_peer_changes_no_state(pair):
     one = pair.node(1, f"{pair.url(2)}, {pair.url(3)}").start()
     other = pair.node(2, f"{pair.url(1)}, {pair.url(3)}").start()
     wait_for(lambda: status(one)["synced"] and status(other)["synced"])
@@ -73,13 +73,14 @@ def test_a_hostile_node_changes_nothing(pair):
             data[chance.randrange(len(data))] = chance.randrange(256)
         forger.send(bytes(data))
     for length in (2**32 - 1, 2**31, 65_536):
-        forger.say(FrameKind.DATA, struct.pack("<QI", 0, length))  # as many records
+        forger.say(FrameKind.DATA, struct.pack("<QI", 0, length))  # claims this many records
         forger.say(FrameKind.DATA, struct.pack("<QIIBBHI", 0, 1, length, 1, 0, 65_535, length))
         forger.say(FrameKind.SYNC_ASK, struct.pack("<QH", 1, 4_096) + bytes(8))
     forger.say(FrameKind.BEAT, beat, epoch=2_000)
 
     def are_found_out() -> bool:
-        for data in seen:  # replayed, of an epoch that is over once the beat has come its own way
+        # replay of an epoch that ends once the heartbeat has arrived on its own channel
+        for data in seen:
             forger.send(data)
         return statistic(one, "stale_frames") >= 2 and statistic(one, "bad_frames") > 300
 
@@ -95,13 +96,13 @@ def test_a_hostile_node_changes_nothing(pair):
     assert one.ctl("get_statistics", ["sipherd:restarts"]) == {"sipherd:restarts": 0}
 
 
-def test_a_frozen_node_costs_no_memory_and_no_registration(two):
+def test_frozen_peer_costs_no_memory_and_no_registration(two):
     one, other = two
     register(one, "first")
     wait_for(lambda: knows(other, "first"))
     frozen = other.children()["clusterer"]
     before = resident_kb(one.children()["clusterer"])
-    # Its supervisor must not end it for its silence: it sleeps as well.
+    # Freeze the supervisor too, so that it does not kill the frozen clusterer.
     other.signal(signal.SIGSTOP)
     os.kill(frozen, signal.SIGSTOP)
     try:

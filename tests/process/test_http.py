@@ -1,4 +1,4 @@
-"""`POST /mi` of a real server, as OpenSIPS' tools ask."""
+"""`POST /mi` on a real server, as used by the OpenSIPS tools."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ JSON = {"Content-Type": "application/json"}
 
 
 class Asked:
-    """A server and the address of its commands."""
+    """A server with the HTTP control interface, and a client for it."""
 
     def __init__(self, make: Callable[[str], Server], more: str = "") -> None:
         self.port = free_port()
@@ -58,7 +58,7 @@ def make(make_server: Make) -> Callable[[str], Server]:
     return lambda text: make_server(SETTINGS + text)
 
 
-def test_the_tools_of_opensips_are_answered(make):
+def test_opensips_style_json_rpc_requests_succeed(make):
     asked = Asked(make)
     contact = {"table_name": "location", "aor": "u@x.example", "contact": "sip:u@192.0.2.1"}
     assert asked.ask("ul_add", params=contact | {"expires": "60"})["result"] == "OK"
@@ -71,14 +71,14 @@ def test_the_tools_of_opensips_are_answered(make):
     assert asked.ask("nothing", params=[])["error"]["code"] == -32_601
 
 
-def test_who_asks_for_something_else_is_told_so(make):
+def test_unusual_http_requests_get_proper_status(make):
     asked = Asked(make)
     uptime = json.dumps({"jsonrpc": "2.0", "method": "uptime"})
     assert asked.say("POST", "/mi", uptime) == (202, b"")
     assert asked.say("POST", "/mi", "")[0] == 400
     assert asked.say("POST", "/mi", b" " * 2_000_000)[0] == 413
     assert asked.say("POST", "/mi", uptime, Expect="100-continue")[0] == 202
-    with socket.create_connection(("127.0.0.1", asked.port), 20) as script:  # without a Host
+    with socket.create_connection(("127.0.0.1", asked.port), 20) as script:  # without a Host header
         head = f"POST /mi HTTP/1.1\r\nContent-Length: {len(uptime)}\r\n\r\n"
         script.sendall(head.encode())
         script.sendall(uptime.encode())
@@ -89,7 +89,7 @@ def login(password: str) -> dict[str, str]:
     return {"Authorization": "Basic " + base64.b64encode(f"noc:{password}".encode()).decode()}
 
 
-def test_who_guesses_is_named_and_waits_alone(make):
+def test_password_guesser_is_logged_and_delays_only_itself(make):
     asked = Asked(make, 'username = "noc"\npassword = "night"\n')
 
     def begin(source: str, password: str) -> socket.socket:
@@ -112,7 +112,7 @@ def test_who_guesses_is_named_and_waits_alone(make):
         assert again.recv(100).startswith(b"HTTP/1.1 200 ")
 
 
-def test_a_body_in_crumbs_is_refused(make):
+def test_body_with_too_many_chunks_gets_413(make):
     asked = Asked(make)
     with socket.create_connection(("127.0.0.1", asked.port), PATIENCE_S) as client:
         client.sendall(b"POST /mi HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\n")
@@ -122,8 +122,8 @@ def test_a_body_in_crumbs_is_refused(make):
 
 # -- opensips-cp ----------------------------------------------------------------------------------
 
-# What its pages for gateways, of July 2026, write into the tables, and ask when something is
-# pressed. They know no other answers than these.
+# What its gateway pages (as of July 2026) write to the tables, and the commands that their buttons
+# send. The pages understand only these responses.
 TABLES = """
 [dialog]
 enabled = true
@@ -153,12 +153,12 @@ WRITTEN = (
 
 
 def states(asked: Asked) -> list[str]:
-    """What the page of the dispatcher shows."""
+    """Return the destination states that the dispatcher page shows."""
     found = asked.ask("ds_list", params={"partition": "default"})["result"]["PARTITIONS"][0]
     return [each["state"] for each in found["SETS"][0]["Destinations"]]
 
 
-def test_the_panels_pages_steer_gateways(make, tmp_path):
+def test_opensips_cp_pages_control_gateways(make, tmp_path):
     file = f"{tmp_path}/panel.db"
     create(f"sqlite:///{file}")
     asked = Asked(make, TABLES.replace("FILE", f"sqlite:///{file}"))
@@ -167,7 +167,7 @@ def test_the_panels_pages_steer_gateways(make, tmp_path):
             database.execute(statement)
 
     def press(command: str, **params: str) -> None:
-        """The panel leaves out empty parameters."""
+        """Send a command as the panel does, omitting empty parameters."""
         answer = asked.ask(command, **({"params": params} if params else {}))
         assert answer["result"] == "OK"
 
@@ -226,7 +226,7 @@ ACCOUNT = (
     "INSERT INTO registrant (registrar, aor, binding_URI, username, password, expiry)"
     " VALUES ('sip:127.0.0.5:9', 'sip:us@127.0.0.5', 'sip:us@127.0.0.1', 'us', 'x', 600)"
 )
-# What the tool itself is to run: names of commands, each with its parameters.
+# A script that makes opensips-cli run each command with its parameters.
 DRIVER = """
 import json, logging, sys
 from opensipscli.cli import OpenSIPSCLI
@@ -254,7 +254,7 @@ CONTACT = "Contacts.Contact Q Expires Flags Cflags Socket Methods State User-age
 CALL = "Dialogs.ID state timestart timeout to_uri from_uri callid caller_tag"
 SHARED = "shmem:real_used_size shmem:total_size shmem:max_used_size"
 PRIVATE = "pkmem:0-fragments pkmem:0-used_size pkmem:0-total_size"
-# What commands want to be given, in an order in which they can be run.
+# The parameters of each command, in an order in which the commands can run.
 PARAMETERS = {
     "auth_show": "alice x.example",
     "get_statistics": "all",
@@ -302,12 +302,12 @@ PARAMETERS = {
     "table_set": "abroad alice yes",
     "table_get": "abroad alice",
     "table_remove": "abroad alice",
-    # By names of OpenSIPS 4: the tool takes only what `which` lists.
+    # OpenSIPS 4 names; the tool accepts only what `which` lists.
     "dialog:list": "",
     "statistics:get": "all",
 }
-# What the control panel's pages and widgets send, and the fields that they read, behind the first
-# entry of each list.
+# The commands that the control panel's pages and widgets send, and the fields that they read from
+# the first entry of each list.
 READ = (
     ("ul_show_contact", {"table_name": "location", "aor": "callee@example.com"}, "AOR"),
     ("ul_show_contact", {"table_name": "location", "aor": "callee@example.com"}, CONTACT),
@@ -348,14 +348,14 @@ REFUSED = {
 
 
 def lacks(answer: Any, path: str) -> set[str]:
-    """Which of the last fields of a path are not in an answer."""
+    """Return the fields at the end of a dotted path that are missing from a result."""
     *steps, last = path.split(".")
     for step in steps:
         answer = (answer[0] if isinstance(answer, list) else answer)[step]
     return set(last.split()) - set(answer[0] if isinstance(answer, list) else answer)
 
 
-def test_opensips_tools_find_what_they_ask(make_server, tmp_path):
+def test_opensips_tools_get_all_commands_and_fields(make_server, tmp_path):
     file, bus = f"{tmp_path}/panel.db", free_port(2)
     create(f"sqlite:///{file}")
     with closing(sqlite3.connect(file)) as database, database:
@@ -388,7 +388,7 @@ def test_opensips_tools_find_what_they_ask(make_server, tmp_path):
 
 
 def diagnosis(port: int, *words: str) -> str:
-    """The first thing that `opensips-cli diagnose` shows; it goes on until it is interrupted."""
+    """Return the first screen of `opensips-cli diagnose`, which runs until interrupted."""
     url = f"http://127.0.0.1:{port}/mi"
     options = ("-o", "communication_type=http", "-o", f"url={url}", "-x", "diagnose", *words)
     program = Path(sys.executable).with_name("opensips-cli")
@@ -406,7 +406,7 @@ def diagnosis(port: int, *words: str) -> str:
     return shown
 
 
-def test_opensips_cli_diagnoses(make):
+def test_opensips_cli_diagnose_works(make):
     asked = Asked(make)
     overview = diagnosis(asked.port)
     for subject in ("Worker Capacity", "Shared Memory", "Private Memory", "SIP Processing"):
@@ -415,14 +415,14 @@ def test_opensips_cli_diagnoses(make):
     assert re.search(r"Process +\d+: +\d+% usage, +\d+% peak usage \(timekeeper\)", memory), memory
 
 
-# -- GET /metrics of a real server, and clients that mean no good ---------------------------------
+# -- GET /metrics on a real server, including misbehaving clients ---------------------------------
 
 
 GET = b"GET /metrics HTTP/1.1\r\nHost: x\r\nAccept: */*\r\n\r\n"
 
 
 class Scraped:
-    """A server and the address of its metrics."""
+    """A server with a metrics endpoint, and a client for it."""
 
     def __init__(self, make: Callable[[str], Server]) -> None:
         self.port = free_port()
@@ -432,7 +432,7 @@ class Scraped:
         return socket.create_connection(("127.0.0.1", self.port), PATIENCE_S)
 
     def say(self, request: bytes) -> bytes:
-        """Everything that is answered, until the server has had enough."""
+        """Send a raw HTTP request and return everything received until the server closes."""
         with self.connect() as client:
             client.sendall(request)
             answer = b""
@@ -456,7 +456,7 @@ def scraped(make_server: Make) -> Scraped:
     return found
 
 
-def test_a_scrape_says_what_ctl_says(scraped):
+def test_metrics_match_control_statistics(scraped):
     server = scraped.server
     server.ctl("ul_add", "location", "u@x.example", "sip:u@192.0.2.1", 3_600)
     found = scraped.get()
@@ -469,7 +469,7 @@ def test_a_scrape_says_what_ctl_says(scraped):
     assert scraped.say(b"\r\n\r\n").startswith(b"HTTP/1.1 400 ")
 
 
-def test_a_replaced_process_is_seen_and_serves_again(scraped):
+def test_restarted_control_process_is_counted_and_serves_metrics(scraped):
     server = scraped.server
     os.kill(server.children()["control"], signal.SIGKILL)
     wait_for(lambda: server.log.count("metrics are served") == 2)
@@ -479,7 +479,7 @@ def test_a_replaced_process_is_seen_and_serves_again(scraped):
 
 
 @pytest.mark.compiled
-def test_the_other_node_of_a_cluster(make_server):
+def test_metrics_show_cluster_peer_state(make_server):
     pair = Pair(make_server)
     one = Scraped(lambda text: pair.node(1, pair.url(2), f"insecure = true\n{text}"))
     _, other = both(one.server, pair.node(2, pair.url(1)))
@@ -492,7 +492,7 @@ def test_the_other_node_of_a_cluster(make_server):
     wait_for(lambda: one.get()['sipherd_peer_up{cluster="1",node="2"}'] == 0)
 
 
-def test_clients_that_say_nothing_keep_nobody_out(scraped):
+def test_idle_clients_do_not_block_metrics(scraped):
     silent = [scraped.connect() for _ in range(60)]
     for client in silent[::2]:
         with contextlib.suppress(ConnectionError):
@@ -503,7 +503,7 @@ def test_clients_that_say_nothing_keep_nobody_out(scraped):
         client.close()
 
 
-def test_clients_that_do_not_read_keep_nobody_out(scraped):
+def test_clients_that_never_read_do_not_block_metrics(scraped):
     deaf = [socket.socket() for _ in range(30)]
     for client in deaf:
         client.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 1)
@@ -519,7 +519,7 @@ def test_clients_that_do_not_read_keep_nobody_out(scraped):
 PRESSED = {"Content-Type": "application/x-www-form-urlencoded"}
 
 
-def test_who_has_pressed_a_button_sees_the_page_anew(make):
+def test_button_post_redirects_to_updated_page(make):
     asked = Asked(make, "changes = true\n[gateways.c.members]\nn = { uri = 'sip:192.0.2.9' }\n")
     origin = {"Origin": f"http://127.0.0.1:{asked.port}"}
     assert b"Switch off" in asked.say("GET", "/", "")[1]
@@ -527,7 +527,7 @@ def test_who_has_pressed_a_button_sees_the_page_anew(make):
     assert b"Switch on" in asked.say("GET", "/", "")[1]
 
 
-def test_a_traced_call_is_a_ladder_on_its_page(make_server):
+def test_status_page_shows_ladder_diagram_of_traced_call(make_server):
     settings = SETTINGS + '[dialog]\nenabled = true\nprofiles = ["caller"]\n'
     asked = Asked(lambda http: make_server(settings + http, "sip", POLICY))
     server, address = asked.server, ("127.0.0.1", asked.server.port)

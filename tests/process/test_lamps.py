@@ -1,4 +1,4 @@
-"""Busy lamps of a real server: they are right again soon, whatever process is killed."""
+"""BLF state on a real server recovers quickly after any process is killed."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ STATE = re.compile(r"<state>(\w+)</state>")
 
 
 class Watcher(Phone):
-    """A telephone with lamps, and nothing else to do."""
+    """A phone that only subscribes to BLF state."""
 
     def watch(self, *users: str) -> None:
         self.lamps: dict[str, str] = {}
@@ -34,17 +34,17 @@ class Watcher(Phone):
         self.ask()
 
     def ask(self) -> None:
-        """Send the last requests, perhaps once more: a datagram may get lost."""
+        """Send or retransmit the latest SUBSCRIBEs, because a datagram may be lost."""
         for request in self.asked:
             self.send(request)
 
     def sees(self, **lamps: str) -> None:
-        """Wait until the lamps are so."""
+        """Wait until the watched users have these dialog states."""
         wanted = {name.removeprefix("u"): state for name, state in lamps.items()}
         self.look(lambda: self.lamps == wanted)
 
     def look(self, enough: Callable[[], bool]) -> None:
-        """Take what comes until that is so."""
+        """Process incoming messages until `enough()` is true."""
         until = time.monotonic() + PATIENCE_S
         while not enough():
             assert time.monotonic() < until, (self.lamps, self.statuses)
@@ -69,7 +69,7 @@ def phones() -> Iterator[tuple[Phone, Phone, Watcher]]:
 
 
 def kill(server: Server, role: str) -> None:
-    """Kill every process of a role, and wait for those that take their places."""
+    """Kill every process of a role and wait for the replacements."""
     before = {pid for title, pid in server.children().items() if role in title}
     assert before, server.children()
     for pid in before:
@@ -92,7 +92,7 @@ def office(make_server: Make, phones: tuple[Phone, ...], capacity: int) -> Serve
     return server
 
 
-def test_limits_and_settings_of_lamps(make_server, phones):
+def test_blf_limits_and_caller_display_setting(make_server, phones):
     caller, callee, watcher = phones
     server = office(make_server, phones, 2_000)
     watcher.watch("102")
@@ -112,7 +112,7 @@ def test_limits_and_settings_of_lamps(make_server, phones):
         watcher.look(lambda: max(watcher.statuses, default=0) >= 200)
 
 
-def test_lamps_outlive_every_process(make_server, phones):
+def test_blf_subscriptions_survive_every_process_crash(make_server, phones):
     caller, callee, watcher = phones
     server = office(make_server, phones, 1_000)
     watcher.watch("101", "102")
@@ -125,6 +125,7 @@ def test_lamps_outlive_every_process(make_server, phones):
         else:
             server.stop()
             server.start()
-            callee.respond(callee.expect(method="OPTIONS"), 200, "OK")  # is there still a call?
+            # the server checks whether the call is still up
+            callee.respond(callee.expect(method="OPTIONS"), 200, "OK")
         hang_up(callee, caller, callee, call)
         watcher.sees(u101="terminated", u102="terminated")

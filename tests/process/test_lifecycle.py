@@ -1,4 +1,4 @@
-"""Beginning and end: signals, deadlines, refusals, and what a restart finds."""
+"""Server startup and shutdown: signals, deadlines, startup errors and warm restarts."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from workers.supervisor.system import RealSystem
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
-def test_a_graceful_stop(server, number):
+def test_sigterm_and_sigint_stop_gracefully(server, number):
     children = list(server.children().values())
     server.signal(number)
     assert server.wait() == 0
@@ -30,7 +30,7 @@ def test_a_graceful_stop(server, number):
     assert "stopped clean=True" in server.log
 
 
-def test_the_command_ends_a_server_in_any_state(make_server):
+def test_stop_command_ends_server_in_any_state(make_server):
     server = make_server(SETTINGS, "sip").start()
     assert quick_commands.stop(server.file) == 0
     assert server.wait() == 0
@@ -44,7 +44,7 @@ def test_the_command_ends_a_server_in_any_state(make_server):
     assert server.wait() == -signal.SIGKILL
 
 
-def test_quit_is_at_once(make_server):
+def test_sigquit_stops_immediately(make_server):
     server = make_server(SETTINGS.replace("grace_seconds = 5", "grace_seconds = 60"), "deaf")
     server.start()
     server.signal(signal.SIGQUIT)
@@ -52,7 +52,7 @@ def test_quit_is_at_once(make_server):
     assert "stopped clean=False" in server.log
 
 
-def test_grace_has_an_end(make_server):
+def test_workers_are_killed_after_grace_period(make_server):
     settings = HASTY.replace("drain_seconds = 5", "drain_seconds = 0")
     server = make_server(settings, "deaf").start()
     asked = time.monotonic()
@@ -60,7 +60,7 @@ def test_grace_has_an_end(make_server):
     assert time.monotonic() - asked >= 1.0
 
 
-def test_asking_twice_ends_the_grace(make_server):
+def test_second_sigterm_skips_grace_period(make_server):
     server = make_server(SETTINGS.replace("grace_seconds = 5", "grace_seconds = 60"), "deaf")
     server.start()
     server.signal(signal.SIGTERM)
@@ -69,20 +69,20 @@ def test_asking_twice_ends_the_grace(make_server):
     assert server.wait() == 0
 
 
-def test_a_worker_that_refuses_to_start_ends_the_start(make_server):
+def test_worker_startup_error_aborts_the_start(make_server):
     server = make_server(worker="refuse").launch()
     assert server.wait() == 1
     assert "the policy does not compile." in server.log
-    assert re.search(r"udp worker \d could not start", server.log)  # whoever was reaped first
+    assert re.search(r"udp worker \d could not start", server.log)  # whichever was reaped first
 
 
-def test_a_worker_that_never_comes_up_ends_the_start(make_server):
+def test_worker_that_keeps_crashing_aborts_the_start(make_server):
     server = make_server(worker="never_up").launch()
     assert server.wait() == 1
     assert "times before it was up: killed by SIGKILL" in server.log
 
 
-def test_a_taken_port_is_a_sentence(make_server):
+def test_port_in_use_gives_clear_error(make_server):
     server = make_server()
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as other:
         other.bind(("127.0.0.1", server.port))
@@ -90,14 +90,14 @@ def test_a_taken_port_is_a_sentence(make_server):
     assert server.log == f"udp 127.0.0.1:{server.port} is taken: another program listens there.\n"
 
 
-def test_a_second_server_on_the_same_address_is_refused(server, make_server):
+def test_second_server_on_same_address_fails(server, make_server):
     second = make_server(SETTINGS.replace("PORT", str(server.port))).launch()
     assert second.wait() == 1
     assert "is taken" in second.log
     assert server.status() is None
 
 
-def test_a_second_server_in_the_same_folder_is_refused(server, make_server):
+def test_second_server_in_same_runtime_dir_fails(server, make_server):
     settings = SETTINGS.replace('"var"', f'"{server.runtime}"')
     second = make_server(settings).launch()
     assert second.wait() == 1
@@ -105,27 +105,27 @@ def test_a_second_server_in_the_same_folder_is_refused(server, make_server):
     assert server.ctl("uptime")
 
 
-def test_a_folder_that_cannot_be_made_is_a_sentence(make_server):
+def test_unwritable_runtime_dir_gives_clear_error(make_server):
     server = make_server(SETTINGS.replace('"var"', '"/proc/sipherd"')).launch()
     assert server.wait() == 1
     assert server.log == "/proc/sipherd cannot be written to: No such file or directory.\n"
 
 
 @pytest.mark.parametrize("name", ["secret", "sipherd.lock", "shards.table", "inbox-1.ring"])
-def test_a_folder_where_a_file_belongs_is_a_sentence(make_server, name):
+def test_directory_in_place_of_file_gives_clear_error(make_server, name):
     server = make_server()
     (server.runtime / name).mkdir(parents=True)
     assert server.launch().wait() == 1
     assert server.log == f"{server.runtime / name} cannot be used: Is a directory.\n"
 
 
-def test_a_log_that_cannot_be_written_is_a_sentence(make_server):
+def test_unwritable_log_file_gives_clear_error(make_server):
     server = make_server(SETTINGS + 'file = "/proc/sipherd/log"\n').launch()
     assert server.wait() == 1
     assert server.log == "/proc/sipherd/log cannot be used: No such file or directory.\n"
 
 
-def test_a_mistaken_configuration_is_a_sentence_each(make_server):
+def test_each_configuration_error_gets_one_line(make_server):
     server = make_server("[workers]\nudp = 0\n[nodes]\n").launch()
     assert server.wait() == 1
     assert server.log.splitlines() == [
@@ -143,7 +143,7 @@ def registered(server: Server) -> int:
     return int(server.ctl("get_statistics", "registered_users")["usrloc:registered_users"])
 
 
-def test_a_restart_is_warm(server):
+def test_restart_keeps_registrations(server):
     register(server, 20)
     assert server.stop() == 0
     server.start()
@@ -151,7 +151,7 @@ def test_a_restart_is_warm(server):
     assert "was_clean=True" in server.log
 
 
-def test_a_restart_after_the_death_of_all_is_warm(server):
+def test_restart_after_sigkill_keeps_registrations(server):
     register(server, 20)
     for pid in [server.pid, *server.children().values()]:
         os.kill(pid, signal.SIGKILL)
@@ -163,7 +163,7 @@ def test_a_restart_after_the_death_of_all_is_warm(server):
     assert contact["Contact"] == "sip:u7@192.0.2.1"
 
 
-def test_the_secret_is_made_once(server):
+def test_secret_is_generated_only_once(server):
     secret = server.runtime / "secret"
     kept = secret.read_bytes()
     assert len(kept) == 32
@@ -173,7 +173,7 @@ def test_the_secret_is_made_once(server):
     assert secret.read_bytes() == kept
 
 
-def test_nothing_is_left_behind_but_what_is_kept(server):
+def test_stop_leaves_only_expected_runtime_files(server):
     assert server.stop() == 0
     names = {path.name for path in Path(server.runtime).iterdir()}
     assert names <= {
@@ -209,10 +209,10 @@ def test_nothing_is_left_behind_but_what_is_kept(server):
     }
 
 
-# -- The supervisor with real processes: what dies is replaced, and nothing else notices ----------
+# -- The supervisor replaces crashed processes without affecting the others -----------------------
 
 
-def test_titles_and_rows(server):
+def test_process_titles_match_ps_rows(server):
     rows = server.ctl("ps")["Processes"]
     assert [row["Type"] for row in rows] == [
         "supervisor",
@@ -228,27 +228,27 @@ def test_titles_and_rows(server):
         assert title == f"sipherd: {row['Type']} ({server.file})"
 
 
-def test_a_killed_worker_is_replaced_and_its_siblings_stay(server):
+def test_killed_worker_is_replaced_every_time(server):
     before = server.workers()
     for turn in range(20):
         victim = server.workers()[turn % 3]
         with server.client_of(victim) as client:
             os.kill(victim, signal.SIGKILL)
-            assert ask_pid(client) != victim  # kill_storm.py says how soon
+            assert ask_pid(client) != victim  # kill_storm.py measures how soon
     after = server.workers()
     assert not set(before) & set(after)  # each was killed at least once
     assert server.ctl("get_statistics", "sipherd:restarts") == {"sipherd:restarts": 20}
     assert server.status() is None
 
 
-def test_siblings_keep_their_process(server):
+def test_other_workers_are_not_restarted(server):
     first, second, third = server.workers()
     os.kill(second, signal.SIGKILL)
     wait_for(lambda: second not in server.workers())
     assert server.workers()[0::2] == [first, third]
 
 
-def test_the_queue_of_a_killed_worker_is_read_by_the_next(server):
+def test_replacement_reads_queue_of_killed_worker(server):
     victim = server.workers()[0]
     with server.client_of(victim) as client:
         os.kill(victim, signal.SIGSTOP)
@@ -304,7 +304,7 @@ def test_a_stopped_worker_is_replaced(make_server):
     assert server.ctl("get_statistics", "hangs") == {"sipherd:hangs": 1}
 
 
-def test_a_spinning_worker_writes_its_traces(make_server):
+def test_spinning_worker_dumps_its_stack(make_server):
     server = make_server(HASTY).start()
     victim = server.workers()[0]
     with server.client_of(victim) as client:
@@ -314,7 +314,7 @@ def test_a_spinning_worker_writes_its_traces(make_server):
     assert "in obey" in server.log  # faulthandler's dump
 
 
-def test_a_suspended_supervisor_kills_nobody(make_server):
+def test_resumed_supervisor_does_not_report_hangs(make_server):
     server = make_server(HASTY).start()
     before = server.workers()
     everybody = [*server.children().values(), server.pid]
@@ -330,13 +330,13 @@ def test_a_suspended_supervisor_kills_nobody(make_server):
 
 def test_no_orphan_outlives_the_supervisor(server):
     children = list(server.children().values())
-    os.kill(children[-1], signal.SIGSTOP)  # nor does one that hangs
+    os.kill(children[-1], signal.SIGSTOP)  # including a stopped child
     server.signal(signal.SIGKILL)
     server.wait()
     wait_for(lambda: not any(is_alive(pid) for pid in children))
 
 
-def test_a_worker_keeps_no_descriptors_of_others(server):
+def test_replacement_worker_inherits_no_extra_descriptors(server):
     counts = []
     for _ in range(2):
         for victim in server.workers():
@@ -347,8 +347,8 @@ def test_a_worker_keeps_no_descriptors_of_others(server):
     assert len(os.listdir(f"/proc/{server.pid}/fd")) < 60 + PLACES
 
 
-def test_a_storm_of_signals(server):
-    # Without SIGUSR2: these workers do not say when they are ready to take over.
+def test_server_survives_signal_storm(server):
+    # No SIGUSR2, because these stub workers never report readiness for an upgrade.
     storm = [signal.SIGHUP, signal.SIGUSR1, signal.SIGTTIN, signal.SIGTTOU]
     for turn in range(60):
         for number in [*storm, signal.SIGCHLD]:
@@ -372,10 +372,10 @@ def test_signals_to_a_worker_do_not_end_it(server):
         assert ask_pid(client) == worker
 
 
-def test_chatter_never_stops_a_worker(server):
+def test_full_log_pipe_never_blocks_a_worker(server):
     worker = server.workers()[0]
     with server.client_of(worker) as client:
-        server.signal(signal.SIGSTOP)  # nobody reads the log pipe now
+        server.signal(signal.SIGSTOP)  # the log pipe is no longer read
         assert ask_pid(client, b"talk") == worker
         server.signal(signal.SIGCONT)
         assert ask_pid(client) == worker
@@ -386,8 +386,8 @@ def ended(pid: int) -> int:
     return os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
 
 
-def test_a_child_whose_number_is_lost_does_not_begin(monkeypatch):
-    """The fork has been made when there is no memory for the number that it gives."""
+def test_child_exits_if_its_pid_is_lost(monkeypatch):
+    """The fork succeeds, but allocating the returned PID raises MemoryError."""
     system, fork, made = RealSystem(SupervisorWait()), os.fork, []
 
     def lossy() -> int:
@@ -406,8 +406,8 @@ def test_a_child_whose_number_is_lost_does_not_begin(monkeypatch):
     assert len(os.listdir("/proc/self/fd")) == before
 
 
-def test_a_child_that_fails_before_it_begins_ends(monkeypatch):
-    """It has all frames of the supervisor below it, and must not go on in them."""
+def test_child_that_fails_early_exits(monkeypatch):
+    """The child has the supervisor's stack frames and must not return into them."""
 
     def no_memory(fd: int, length: int) -> bytes:
         raise MemoryError

@@ -1,4 +1,4 @@
-"""Pipes and the flood guard in a real server, over real UDP."""
+"""Rate limit pipes and the flood guard in a real server, over UDP."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def is_served(phone: Asker, call_id: str, within_s: float = PATIENCE_S) -> bool:
     return phone.is_answered(call_id, within_s)
 
 
-def test_a_flood_is_stopped_and_others_are_served(make_server):
+def test_flooding_source_is_banned_and_others_are_served(make_server):
     server = make_server(SETTINGS.replace("[log]", FLOOD), "sip").start()
     with (
         Asker(server, "127.0.0.2") as flooder,
@@ -53,14 +53,14 @@ def test_a_flood_is_stopped_and_others_are_served(make_server):
         assert is_served(phone, "p1")
         assert is_served(trunk, "t-last")
         stopped = server.ctl("get_statistics", "flood_stopped")["sipherd:flood_stopped"]
-        assert 0 < stopped <= 300  # how many depends on where a unit of time began
+        assert 0 < stopped <= 300  # the exact number depends on where a sampling unit began
         assert server.ctl("get_statistics", "flood_bans") == {"sipherd:flood_bans": 1}
         assert wait_for(lambda: server.log.count("source banned")) == 1
         assert "source=127.0.0.2 rate=" in server.log
-        # the ban ends, and again it does when an operator says so
+        # the ban ends by itself, and also on an operator's command
         wait_for(lambda: server.ctl("pike_list") == {"IPs": []})
         assert is_served(flooder, "free")
-        for number in range(300):  # within two units of time, whenever the first has begun
+        for number in range(300):  # exceeds the limit even if spread over two sampling units
             flooder.question("nobody", f"g{number}")
             if number % 50 == 49:
                 assert is_served(trunk, f"between{number}")
@@ -70,7 +70,7 @@ def test_a_flood_is_stopped_and_others_are_served(make_server):
     assert server.stop() == 0
 
 
-def test_a_pipe_is_shared_by_all_workers_and_outlives_them(make_server):
+def test_pipe_is_shared_by_workers_and_survives_crash(make_server):
     server = make_server(SETTINGS + PIPES, "sip", POLICY).start()
     pipe = {"id": "trunk", "algorithm": "SBT", "limit": 30, "counter": 0}
     assert server.ctl("rl_list", "trunk") == {"Pipe": pipe, "drop_rate": 0}

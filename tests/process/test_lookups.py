@@ -1,4 +1,4 @@
-"""A policy asks web servers by way of a process of their own."""
+"""HTTP lookups from a policy, made by the separate lookups process."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ async def on_request(request):
 
 
 class Web(BaseHTTPRequestHandler):
-    """Answers by the path."""
+    """An HTTP handler whose response depends on the path."""
 
     hold = threading.Event()
 
@@ -86,7 +86,7 @@ def ask(client: socket.socket, user: str, call_id: str) -> str:
     return first.decode().removeprefix("SIP/2.0 200 ")
 
 
-def test_a_policy_asks_the_web(make_server, web):
+def test_policy_http_requests_return_results_and_failures(make_server, web):
     settings = SETTINGS + "[lookups]\nenabled = true\n"
     server = make_server(settings, "sip", POLICY.replace("WEB", str(web))).start()
     with server.client() as client:
@@ -109,7 +109,7 @@ def test_a_policy_asks_the_web(make_server, web):
     assert server.stop() == 0
 
 
-def test_without_the_process_the_policy_is_told(make_server):
+def test_http_request_fails_if_lookups_are_disabled(make_server):
     server = make_server(SETTINGS, "sip", POLICY).start()
     with server.client() as client:
         assert ask(client, "nowhere", "1") == "0 [lookups] enabled is false"

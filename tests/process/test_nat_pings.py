@@ -1,4 +1,4 @@
-"""Phones behind a NAT are pinged from the socket that they registered at."""
+"""NAT keepalives are sent from the socket at which the phone registered."""
 
 import time
 
@@ -25,12 +25,13 @@ def test_a_phone_behind_a_nat_is_pinged(make_server):
         assert neighbour.recv(4_096).startswith(b"SIP/2.0 200")
         begun = time.monotonic()
         for _ in range(3):
-            ping = phone.recv(4_096)  # a connected socket takes it from the server's port alone
+            ping = phone.recv(4_096)  # a connected socket accepts it only from the server's port
             assert ping.startswith(b"OPTIONS sip:alice@192.168.1.5:%d SIP/2.0\r\n" % port)
             lines = ping.split(b"\r\n")
             copied = [line for line in lines if line.startswith((b"Via", b"From", b"To", b"C"))]
             phone.send(b"\r\n".join([b"SIP/2.0 404 Not Found", *copied, b"", b""]))
-        assert time.monotonic() - begun < PATIENCE_S  # by default the second takes longer
+        # with the default interval the second ping would take longer
+        assert time.monotonic() - begun < PATIENCE_S
         neighbour.settimeout(0.1)
         with pytest.raises(TimeoutError):
             neighbour.recv(4_096)

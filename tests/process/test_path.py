@@ -1,4 +1,4 @@
-"""A server in front of another registrar: phones register through it, and are called through it."""
+"""An edge proxy that adds Path: phones register and are called through it."""
 
 from __future__ import annotations
 
@@ -32,14 +32,15 @@ async def on_request(request):
 
 
 @pytest.mark.parametrize("dialogs", ["", "[dialog]\nenabled = true\n"], ids=["", "tracked"])
-def test_phones_are_called_by_the_way_that_they_have_come(make_server, dialogs):
+def test_calls_reach_phones_via_their_path(make_server, dialogs):
     registrar, edge = make_server(SETTINGS, "sip"), make_server(SETTINGS, "sip", EDGE)
     tcp = free_port()
     for server in (registrar, edge):
         text = server.file.read_text()
         server.file.write_text(text.replace("[node]", f'[node]\ndomains = ["{DOMAIN}"]'))
     text = registrar.file.read_text()
-    registrar.file.write_text(text.replace("127.0.0.1", REGISTRAR))  # known by its address
+    # the edge identifies it by its address
+    registrar.file.write_text(text.replace("127.0.0.1", REGISTRAR))
     listen = f'tcp = ["127.0.0.1:{tcp}"]\nreceive_buffer'
     text = edge.file.read_text().replace("receive_buffer", listen)
     edge.file.write_text(
@@ -65,9 +66,9 @@ def test_phones_are_called_by_the_way_that_they_have_come(make_server, dialogs):
             desk.respond(desk.expect(method="INVITE"), 486, "Busy Here")
             assert inside.expect(486, "INVITE")
             listener.setblocking(False)
-            with pytest.raises(BlockingIOError):  # nobody tries TCP through its NAT
+            with pytest.raises(BlockingIOError):  # no TCP attempt through the phone's NAT
                 listener.accept()
-        if dialogs:  # two each time and one, though most come by twice
+        if dialogs:  # each call counts once, although most pass through twice
             assert edge.ctl("get_statistics", ["processed_dialogs"]) == {
                 "dialog:processed_dialogs": 11
             }

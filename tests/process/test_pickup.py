@@ -1,4 +1,4 @@
-"""A call from outside is taken by a colleague, whichever workers have the two calls."""
+"""Call pickup of an external call works whichever workers own the two calls."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ async def on_request(request):
 """
 
 
-def test_a_call_from_outside_is_taken(make_server, tmp_path):
+def test_external_call_is_picked_up_across_workers(make_server, tmp_path):
     (tmp_path / "policy.py").write_text(POLICY)
     settings = SETTINGS.replace("[node]", '[node]\ndomains = ["example.com"]')
     settings += f'\n[dialog]\nenabled = true\n[routing]\nscript = "{tmp_path}/policy.py"\n'

@@ -1,4 +1,4 @@
-"""A policy that never ends: its worker is found out and replaced, the others go on."""
+"""Runaway policies: a hung worker is detected and replaced while the others keep serving."""
 
 from __future__ import annotations
 
@@ -18,20 +18,20 @@ async def on_request(request):
     request.reply(200)
 """
 
-# The real worker is compiled through and through.
+# The real worker requires the compiled modules.
 pytestmark = pytest.mark.compiled
 
 
-def test_a_policy_that_loops_costs_one_worker(make_server: Make) -> None:
+def test_looping_policy_hangs_only_one_worker(make_server: Make) -> None:
     settings = SETTINGS.replace("hang_seconds = 10", "hang_seconds = 3")
     server = make_server(settings, "sip", POLICY).start()
     before = server.workers()
     with ExitStack() as stack:
         phones = [stack.enter_context(Asker(server)) for _ in range(8)]
-        server.signal(signal.SIGSTOP)  # it finds nobody out, however long the others take
+        server.signal(signal.SIGSTOP)  # no hang detection, however long the other workers take
         phones[0].question("maze", "lost")
         wait_for(lambda: busy(server))
-        # What the kernel gives to the lost worker, or belongs to it, has to wait for the next.
+        # Requests that reach or belong to the hung worker must wait for its replacement.
         for number in range(40):
             phones[number % 8].question("known", str(number))
         served: list[bytes] = []
@@ -51,11 +51,11 @@ def test_a_policy_that_loops_costs_one_worker(make_server: Make) -> None:
             phones[number % 8].question("known", str(number))
             assert phones[number % 8].is_answered(str(number), PATIENCE_S), number
     assert server.ctl("get_statistics", "hangs") == {"sipherd:hangs": 1}
-    assert "in on_request" in server.log  # where it was lost
+    assert "in on_request" in server.log  # the stack dump shows where it hung
     assert server.status() is None
 
 
-def test_a_policy_that_would_let_everybody_in_does_not_start(make_server: Make) -> None:
+def test_policy_with_unawaited_authorize_does_not_start(make_server: Make) -> None:
     server = make_server(SETTINGS.replace("[log]", '[routing]\nscript = "policy.py"\n[log]'), "sip")
     script = server.folder / "policy.py"
     script.write_text(
@@ -66,7 +66,7 @@ def test_a_policy_that_would_let_everybody_in_does_not_start(make_server: Make) 
 
 
 def busy(server: Server) -> bool:
-    """Whether the request has been read."""
+    """Return True once the server has received a request."""
     return bool(server.ctl("get_statistics", "rcv_requests")["core:rcv_requests"])
 
 
@@ -84,7 +84,7 @@ async def on_request(request):
 """
 
 
-def test_a_policy_that_computes_for_long_is_shown(make_server: Make, tmp_path: Path) -> None:
+def test_slow_policy_is_logged_with_its_stack(make_server: Make, tmp_path: Path) -> None:
     settings = SETTINGS.replace("hang_seconds = 10", "hang_seconds = 30\nslow_seconds = 0.5")
     enough = tmp_path / "enough"
     server = make_server(settings, "sip", LABOURS.replace("ENOUGH", str(enough))).start()
@@ -98,7 +98,7 @@ def test_a_policy_that_computes_for_long_is_shown(make_server: Make, tmp_path: P
     assert server.ctl("get_statistics", "slow_turns") == {"sipherd:slow_turns": 1}
 
 
-def test_a_policy_that_hoards_memory_costs_its_call(make_server: Make) -> None:
+def test_policy_out_of_memory_fails_only_its_request(make_server: Make) -> None:
     settings = SETTINGS.replace("hang_seconds = 10", "hang_seconds = 30\nmemory_mb = 256")
     server = make_server(settings, "sip", LABOURS).start()
     before = server.workers()
@@ -122,12 +122,13 @@ async def on_request(request):
 """
 
 
-def test_what_cannot_be_sent_is_answered_at_once(make_server: Make) -> None:
+def test_unsendable_request_gets_immediate_response(make_server: Make) -> None:
     server = make_server(SETTINGS, "sip", OUTWARDS).start()
     with Asker(server) as phone:
         for number in range(10):
             message = options("bob", f"large{number}", phone.port)
-            body = b"x" * (65_490 - len(message))  # with our Via it is no datagram any more
+            # too large for a datagram once the proxy's Via is added
+            body = b"x" * (65_490 - len(message))
             announced = b"Content-Length: %d" % len(body)
             phone.send(message.replace(b"Content-Length: 0", announced) + body)
             assert phone.is_answered(f"large{number}", PATIENCE_S), "no sooner than by timer F"

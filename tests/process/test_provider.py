@@ -1,7 +1,8 @@
-"""docs/provider.md, followed to the letter: its files and commands, against carriers of ours.
+"""Follows docs/provider.md literally, with its files and commands, against fake carriers.
 
-Only what would change this machine is played: packages, users, services. Addresses become some of
-127.0.0.0/8, and /etc, /opt, /usr and /var a folder. The one that moves is each server's own.
+Only steps that would change this machine are faked: packages, users and services. Addresses are
+mapped into 127.0.0.0/8, and /etc, /opt, /usr and /var into a directory. The virtual IP is mapped to
+each server's own address.
 """
 
 from __future__ import annotations
@@ -35,13 +36,13 @@ ADDRESSES = {
     "192.0.2.20": "127.0.2.3",
 }
 NORTH, SOUTH, VOICEMAIL = "127.0.2.1", "127.0.2.2", "127.0.2.3"
-# What takes the place of programs that would change the machine.
+# Stubs for programs that would change the machine.
 PROGRAMS = {
     "apt-get": "",
     "package": "",
     "chown": "",
     "runuser": 'shift 3; exec "$@"',  # -u sipherd --
-    # HOST:FILES FOLDER; /var in them is this machine's then
+    # HOST:FILES DIRECTORY; also rewrites /var in the files to this machine's
     "scp": 'file=${1#*:} there=${ROOT%/*}/${1%%:*}; cp "$there"${file#"$ROOT"} "$2"\n'
     'sed -i "s|$there/|$ROOT/|" "$2"/*.toml',
     "sipherd": '[[ $1 == keygen ]] || set -- "$@" -c "$ETC/sipherd/sipherd.toml"\n'
@@ -50,19 +51,20 @@ PROGRAMS = {
     "[[ ! -e $ROOT/log ]] || sipherd stop &>/dev/null\n"
     'touch "$ROOT/log"; runs() { grep -c " running " "$ROOT/log"; }; before=$(runs)\n'
     'sipherd run &>>"$ROOT/log" </dev/null &\n'
-    "while (($(runs) == before)); do kill -0 $! || exit 1; sleep 0.1; done\n"  # cheaper to ask
+    # cheaper to poll than `sipherd health`
+    "while (($(runs) == before)); do kill -0 $! || exit 1; sleep 0.1; done\n"
     "while sipherd health >/dev/null; (($? == 1)); do kill -0 $! || exit 1; done",
 }
 
 
 class Machine:
-    """One server of the page, in a folder."""
+    """One server from the guide, simulated in a directory."""
 
     def __init__(self, folder: Path, address: str, port: int) -> None:
         self.folder = folder
         self.address = address
         self.port = port
-        self.place = SOURCES  # where whoever follows the page is
+        self.place = SOURCES  # the reader's current directory
         for name in (
             "bin",
             "etc/sipherd",
@@ -78,7 +80,7 @@ class Machine:
             program.chmod(0o755)
 
     def here(self, text: str) -> str:
-        """The text of the page as it is right on this machine."""
+        """Rewrite the guide's paths, addresses and ports for this machine."""
         text = re.sub(r"(?<![\w.])/(etc|opt|usr|var)/", rf"{self.folder}/\1/", text)
         text = text.replace("./package", "package").replace("192.0.2.100", self.address)
         text = re.sub(r"sip:(203\.0\.113\.\d|192\.0\.2\.20)", rf"sip:\1:{self.port}", text)
@@ -89,7 +91,7 @@ class Machine:
         return text
 
     def run(self, commands: str) -> str:
-        """Type commands; what they print."""
+        """Run shell commands from the guide and return their output."""
         environment = {
             **os.environ,
             "PATH": f"{self.folder}/bin:{os.environ['PATH']}",
@@ -113,7 +115,7 @@ class Machine:
         return done.stdout
 
     def follow(self, *titles: str) -> None:
-        """Write the files and type the commands of these sections."""
+        """Write the files and run the commands of these sections."""
         for title in titles:
             for name, text, commands in parts(title):
                 if name:
@@ -123,7 +125,7 @@ class Machine:
 
 
 def parts(title: str) -> Iterator[tuple[str, str, str]]:
-    """Each file of a section with its name, and each paragraph of commands."""
+    """Yield (name, text, commands) for each file or command block of a section."""
     section = re.search(rf"^## {title}\n(.*?)(?=^## |\Z)", PAGE, re.MULTILINE | re.DOTALL)
     assert section, title
     found = re.finditer(
@@ -136,7 +138,7 @@ def parts(title: str) -> Iterator[tuple[str, str, str]]:
 
 @pytest.fixture
 def peer() -> Iterator[Callable[..., Party]]:
-    """Makes carriers, and phones that are called: they answer by themselves."""
+    """A factory of carriers and callees that respond automatically."""
     with ExitStack() as stack:
 
         def make(address: str, port: int = 0, login: Credentials | None = None) -> Party:
@@ -148,12 +150,12 @@ def peer() -> Iterator[Callable[..., Party]]:
 
 
 def numbers(peer: Party) -> list[str]:
-    """Which have been called there."""
+    """Return the numbers that a party has received INVITEs for."""
     return [asked.uri.partition(":")[2].partition("@")[0] for asked in peer.asked("INVITE")]
 
 
 def call(machine: Machine, number: str) -> int:
-    """What a carrier is told that calls the provider."""
+    """Call the provider from a carrier and return the final status."""
     with Phone("+4940123456", (machine.address, machine.port), NORTH) as phone:
         phone.send(phone.invite(f"sip:{number}@{machine.address}:{machine.port}"))
         return phone.final("INVITE").status
@@ -169,7 +171,7 @@ def machines(tmp_path: Path) -> Iterator[list[Machine]]:
             each.run("sipherd stop")
 
 
-def test_whoever_follows_the_page_has_calls(
+def test_following_provider_guide_yields_working_calls(
     machines: list[Machine], peer: Callable[..., Party]
 ) -> None:
     first, second = machines
@@ -179,7 +181,7 @@ def test_whoever_follows_the_page_has_calls(
     user = "+4930555100"
 
     def ask(machine: Machine, method: str, number: str = "", password: str = "secret-1") -> int:
-        """What a telephone is told that has this password."""
+        """Send a request with this password and return the final status."""
         with Phone(user, (machine.address, machine.port)) as phone:
             phone.contact = f"<sip:{user}@{handset.address}>"
             return phone.ask(method, number, Credentials(user, password)).status
@@ -221,7 +223,8 @@ def test_whoever_follows_the_page_has_calls(
             file.write(machine.here(re.sub(r"^peer_keys = .*", line[0], text, flags=re.MULTILINE)))
         machine.run(look)
     assert ask(first, "REGISTER") == 200
-    wait_for(lambda: ask(second, "REGISTER") == 200)  # once it has the first one's user
+    # once the user has been replicated from the first server
+    wait_for(lambda: ask(second, "REGISTER") == 200)
     handset.says = "200 OK"
     before = len(numbers(handset))
     wait_for(lambda: call(second, user) == 200 and len(numbers(handset)) > before)

@@ -1,4 +1,4 @@
-"""SIGHUP: all processes take over a new edition or none does, and nobody outside notices."""
+"""SIGHUP applies a new configuration revision in all processes or none, without loss."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from proxy.errors import ExitStatus
 from tests.process.process_harness import PATIENCE_S, SETTINGS, SOURCES, Make, Server, wait_for
 from tests.process.sip_phone import Asker
 
-RELOADS = 8  # twenty, with calls: tests/e2e/test_endurance.py
+RELOADS = 8  # tests/e2e/test_endurance.py runs more, with calls
 
 POLICY = """
 async def on_request(request):
@@ -32,7 +32,7 @@ def self_test():
 """
 )
 
-# The real worker is compiled through and through.
+# The real worker requires the compiled modules.
 pytestmark = pytest.mark.compiled
 
 
@@ -42,7 +42,7 @@ def policy_server(make_server: Make) -> Server:
 
 @pytest.fixture(scope="module")
 def steady(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Server]:
-    """One for all reloads that are to change nothing."""
+    """A server shared by all tests whose reloads must change nothing."""
     server = Server(tmp_path_factory.mktemp("steady"), SETTINGS, "sip", POLICY)
     write(server, 210)
     yield server.start()
@@ -58,7 +58,7 @@ def revisions(server: Server) -> set[int]:
 
 
 def reload(server: Server) -> str:
-    """Have the files read anew, and wait for what becomes of it; what the log says meanwhile."""
+    """Send SIGHUP, wait for the outcome, and return the new log output."""
     before, said = outcomes(server), server.log
     server.signal(signal.SIGHUP)
     wait_for(lambda: outcomes(server) > before)
@@ -71,7 +71,7 @@ def outcomes(server: Server) -> int:
 
 
 def status_of(phone: Asker, call_id: str, user: str = "any") -> int:
-    """The answer, asked for again as phones do: a worker that dies may take the question along."""
+    """Return the final status of an OPTIONS, retransmitting in case a worker crashes."""
 
     def answer() -> Packet | None:
         phone.question(user, call_id)
@@ -80,7 +80,7 @@ def status_of(phone: Asker, call_id: str, user: str = "any") -> int:
     return wait_for(answer).status
 
 
-def test_a_new_policy_and_new_settings_hold_for_everybody(make_server):
+def test_new_policy_and_settings_apply_to_all_processes(make_server):
     server = policy_server(make_server)
     assert revisions(server) == {1}
     with Asker(server) as phone:
@@ -99,7 +99,7 @@ def command(server: Server) -> tuple[int, str, str]:
     return ran.returncode, ran.stdout, ran.stderr
 
 
-def test_the_command_says_what_came_of_it(make_server):
+def test_reload_command_reports_the_outcome(make_server):
     server = policy_server(make_server)
     good = server.file.read_text()
     server.file.write_text(good + "[registrar]\nmax_expires = 3600\n")
@@ -112,7 +112,7 @@ def test_the_command_says_what_came_of_it(make_server):
     assert "[registrar] max_expires must be at least" in first
     assert "unknown setting [registrar] min" in second
     assert last == "Nothing has changed."
-    wait_for(lambda: revisions(server) == {3})  # each process takes it over in its next turn
+    wait_for(lambda: revisions(server) == {3})  # each process applies it in its next iteration
     server.stop()
     assert command(server)[0] == ExitStatus.NOT_RUNNING
 
@@ -125,7 +125,7 @@ def test_the_command_says_what_came_of_it(make_server):
         ("[registrar]\nmin_expires = 9999\n", "needs min_expires"),
     ],
 )
-def test_a_broken_file_changes_nothing_and_says_why(steady, what, said):
+def test_invalid_settings_are_rejected_with_reason(steady, what, said):
     (before,), good = revisions(steady), steady.file.read_text()
     steady.file.write_text(good.replace('[node]\nruntime_dir = "var"\n', what) + "")
     if "[node]" in what:
@@ -151,12 +151,12 @@ def test_a_broken_file_changes_nothing_and_says_why(steady, what, said):
         ("x = 1", "no `async def on_request"),
     ],
 )
-def test_a_broken_policy_changes_nothing_and_says_why(steady, text, said):
+def test_invalid_policy_is_rejected_with_reason(steady, text, said):
     before = revisions(steady)
     write(steady, 0, text)
     assert said in reload(steady)
     with Asker(steady) as phone:
-        # Who replaces a dead worker now serves by the edition that holds, not by the broken file.
+        # A replacement worker uses the current revision, not the broken file.
         for pid in steady.workers():
             os.kill(pid, signal.SIGKILL)
         wait_for(lambda: phone.is_answered("z", 0.2) or phone.question("any", "z"))
@@ -164,7 +164,7 @@ def test_a_broken_policy_changes_nothing_and_says_why(steady, text, said):
     assert revisions(steady) == before
 
 
-def test_what_is_under_way_ends_by_the_policy_it_began_with(make_server):
+def test_pending_request_finishes_with_old_policy(make_server):
     server = policy_server(make_server)
     with Asker(server) as phone, Asker(server) as other:
         for number in range(10):
@@ -199,7 +199,7 @@ def test_reloads_under_load_lose_nothing(make_server):
     assert statistics == {"sipherd:reloads": good, "sipherd:reloads_refused": RELOADS - good}
 
 
-def test_signals_that_come_while_a_reload_is_under_way_are_one_more(make_server):
+def test_signals_during_reload_are_coalesced(make_server):
     server = policy_server(make_server)
     for _ in range(50):
         server.signal(signal.SIGHUP)
@@ -213,7 +213,7 @@ def test_signals_that_come_while_a_reload_is_under_way_are_one_more(make_server)
     assert server.status() is None
 
 
-def test_the_log_is_reopened(make_server):
+def test_sigusr1_reopens_the_log(make_server):
     server = make_server(SETTINGS + 'file = "log"\n', "sip")
     log = server.folder / "log"
     server.launch()

@@ -1,4 +1,4 @@
-"""All workers killed at once: what comes meanwhile is answered by the next ones."""
+"""When all workers are killed, their replacements handle the requests sent meanwhile."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ def nice_of(pid: int) -> int:
     return os.getpriority(os.PRIO_PROCESS, pid)
 
 
-def test_all_workers_at_once(make_server):
+def test_requests_survive_killing_all_workers(make_server):
     server = make_server(SETTINGS.replace("udp = 3", "udp = 2"), "sip").start()
     with Asker(server) as phone:
         for turn in range(30):
@@ -35,19 +35,19 @@ def workers(server: Server) -> list[int]:
     return [pid for title, pid in server.children().items() if "worker" in title]
 
 
-def test_a_child_that_is_up_is_no_more_urgent_than_others(server):
+def test_started_child_returns_to_normal_priority(server):
     usual = priority.usual()
     wait_for(lambda: min(nice_of(pid) for pid in server.children().values()) == usual)
     assert nice_of(server.pid) in {usual, max(-20, usual - priority.AHEAD)}
 
 
-# -- Who goes first, as the kernel sees it --------------------------------------------------------
+# -- Kernel scheduling policy ---------------------------------------------------------------------
 
 
-# The real worker is compiled through and through.
+# The real worker requires the compiled modules.
 
 
-def test_only_workers_wait_for_their_turn_when_woken(make_server):
+def test_only_workers_use_sched_batch(make_server):
     server = make_server(SETTINGS, "sip").start()
     policies = {title: os.sched_getscheduler(pid) for title, pid in server.children().items()}
     gathering = {title for title, policy in policies.items() if policy == os.SCHED_BATCH}

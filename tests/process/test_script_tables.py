@@ -1,4 +1,4 @@
-"""Tables and bans of the policy on real servers: workers, nodes, and what a death leaves."""
+"""Policy tables and bans on real servers, across workers, nodes and crashes."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def value(server, table, key):
     return {row["key"]: row["value"] for row in rows}.get(key)
 
 
-def test_programs_outside_read_and_write_on_all_nodes(nodes):
+def test_table_commands_replicate_to_all_nodes(nodes):
     one, other = nodes
     assert one.ctl("table_set", "notes", "alice", "away") == "OK"
     wait_for(lambda: value(other, "notes", "alice") == "away")
@@ -63,7 +63,7 @@ def test_programs_outside_read_and_write_on_all_nodes(nodes):
     }
 
 
-def test_nodes_and_workers_that_count_at_once_lose_nothing(nodes):
+def test_concurrent_increments_on_two_nodes_are_not_lost(nodes):
     one, other = nodes
     calls = 300
     with Asker(one) as here, Asker(other) as there:
@@ -81,7 +81,7 @@ def test_nodes_and_workers_that_count_at_once_lose_nothing(nodes):
     assert value(one, "calls", "busy") == 2 * calls
 
 
-def test_a_ban_holds_on_all_nodes_and_over_a_restart(nodes):
+def test_ban_applies_on_all_nodes_and_survives_restart(nodes):
     one, other = nodes
     with Asker(one, "127.0.0.2") as intruder, Asker(other, "127.0.0.2") as again:
         intruder.question("intruder", "x")

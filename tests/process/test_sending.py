@@ -1,4 +1,4 @@
-"""Requests of a policy's own on a real server: the answer finds the worker that waits for it."""
+"""The response to a policy-generated request reaches the worker that awaits it."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ async def on_request(request):
 """
 
 
-def test_every_message_is_answered(make_server):
+def test_every_generated_request_gets_its_response(make_server):
     server = make_server(SETTINGS, "sip", POLICY)
     (server.file.parent / "policy.py").write_text(POLICY.replace("PORT", str(server.port)))
     server.start()

@@ -1,4 +1,4 @@
-"""All signals, in any order and at any time: nobody dies of it before TERM, nothing is lost."""
+"""Random signals at any time neither stop the server before SIGTERM nor lose data."""
 
 from __future__ import annotations
 
@@ -24,16 +24,16 @@ ORDERS = (
     signal.SIGTTOU,
     signal.SIGCHLD,
 )
-BLOWS = (signal.SIGKILL, signal.SIGKILL, signal.SIGSEGV, signal.SIGSTOP)  # to a child
+BLOWS = (signal.SIGKILL, signal.SIGKILL, signal.SIGSEGV, signal.SIGSTOP)  # sent to a child
 STEPS = 60
 ENDS_WITHIN_S = 30.0
 
-# The real worker is compiled through and through.
+# The real worker requires the compiled modules.
 pytestmark = pytest.mark.compiled
 
 
 def strike(server: Server, chance: random.Random) -> None:
-    """Something happens to the supervisor, or to one of its children."""
+    """Send a random signal to the supervisor or to one of its children."""
     if chance.random() < 0.8:
         server.signal(chance.choice(ORDERS))
         return
@@ -46,7 +46,10 @@ def strike(server: Server, chance: random.Random) -> None:
 
 
 def is_watched(child: int) -> bool:
-    """Whether the supervisor notices that it hangs: the trial of an upgrade has two minutes."""
+    """Return True if a hang of this child is detected quickly.
+
+    The validation process of an upgrade is allowed two minutes.
+    """
     title = Path(f"/proc/{child}/cmdline").read_bytes()
     return title.startswith(b"sipherd: ") and b"supervisor" not in title
 
@@ -57,7 +60,7 @@ def children_of(server: Server) -> str:
 
 
 def registered(server: Server) -> set[str]:
-    """Who is there; nobody, as long as an upgrade asked for earlier still replaces control."""
+    """Return the registered users, or none while an upgrade is replacing the control process."""
     try:
         rows = server.ctl("ul_dump")["Domains"][0]["AORs"]
     except SipherdError:
@@ -66,7 +69,7 @@ def registered(server: Server) -> set[str]:
 
 
 def is_well(server: Server, phone: Asker, name: str) -> bool:
-    """Whether every process is there, one generation of workers, and a request is answered."""
+    """Return True if all processes run, with one worker generation, and OPTIONS succeeds."""
     try:
         rows = server.ctl("ps")["Processes"]
     except Exception:  # noqa: BLE001 - control may be one of those that were hit
@@ -79,7 +82,7 @@ def is_well(server: Server, phone: Asker, name: str) -> bool:
 
 
 @pytest.mark.parametrize("seed", range(2))
-def test_no_signal_ends_it_but_those_that_shall(make_server, seed):
+def test_server_survives_random_signals_without_losing_bindings(make_server, seed):
     chance = random.Random(seed)
     server = make_server(HASTY, "sip").start()
     promised: set[str] = set()

@@ -1,4 +1,4 @@
-"""What real workers count arrives at `get_statistics`."""
+"""The counters of real workers appear in `get_statistics`."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def message(host: str, call_id: str, port: int) -> bytes:
     ).encode()
 
 
-def test_transactions_and_questions(make_server):
+def test_transaction_and_dns_counters_are_reported(make_server):
     with (
         socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as silent,
         socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as dns,
@@ -52,4 +52,5 @@ def test_transactions_and_questions(make_server):
 
             # sipherd:dns_failures, sipherd:dns_queries, tm:inuse…, tm:retransmission…
             wait_for(lambda: counted() == [1, 1, 3, 1])
-            assert b" 500 " in client.recv(4_096).splitlines()[0]  # no host, which is a 503 of ours
+            # an unresolvable host is an internal 503, sent as 500
+            assert b" 500 " in client.recv(4_096).splitlines()[0]

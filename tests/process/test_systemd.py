@@ -1,4 +1,4 @@
-"""A service manager that hears what the server tells it, and keeps its sockets over a kill."""
+"""sd_notify messages and the file descriptor store, tested with a fake service manager."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ UNIT = SOURCES / "conf" / "sipherd.service"
 
 
 class Manager:
-    """The other end of sd_notify."""
+    """The receiving end of sd_notify."""
 
     def __init__(self, folder: Path) -> None:
         self.path = str(folder / "notify")
@@ -32,7 +32,7 @@ class Manager:
         self.kept: dict[str, list[int]] = {}
 
     def listen(self) -> list[str]:
-        """Everything heard so far."""
+        """Read pending notifications and return all received so far."""
         while True:
             try:
                 text, ancillary, _, _ = self.socket.recvmsg(4_096, 4_096)
@@ -64,7 +64,7 @@ def manager(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Manager
     made.close()
 
 
-def test_it_hears_of_each_stage(make_server, manager):
+def test_ready_reloading_and_stopping_are_notified(make_server, manager):
     server = make_server().launch()
     wait_for(lambda: manager.has_heard("READY=1\nSTATUS=running"))
     assert " running " in server.log
@@ -76,11 +76,11 @@ def test_it_hears_of_each_stage(make_server, manager):
     assert manager.has_heard("STOPPING=1")
 
 
-def test_the_watchdog_is_fed_while_every_process_lives(make_server, manager):
+def test_watchdog_is_notified_only_while_all_processes_run(make_server, manager):
     server = make_server(SETTINGS.replace("hang_seconds = 10", "hang_seconds = 60")).launch()
     wait_for(lambda: manager.has_heard("WATCHDOG=1"))
     os.kill(server.workers()[0], signal.SIGSTOP)
-    # What was fed before it stopped may still come; from then on nothing does.
+    # Notifications from before the stop may still arrive; after that there are none.
     wait_for(lambda: not fed_within(manager, 1.5))
     os.kill(server.workers()[0], signal.SIGCONT)
     wait_for(lambda: fed_within(manager, 1.5))
@@ -95,7 +95,7 @@ def fed_within(manager: Manager, seconds: float) -> bool:
     return True
 
 
-def test_what_comes_while_nobody_lives_is_answered_afterwards(make_server, manager):
+def test_datagram_sent_while_server_is_down_is_handled_later(make_server, manager):
     server = make_server().launch()
     wait_for(lambda: manager.has_heard("READY=1"))
     with server.client() as client:
@@ -104,14 +104,14 @@ def test_what_comes_while_nobody_lives_is_answered_afterwards(make_server, manag
         server.wait()
         client.send(b"is anybody there")
         restart(server, manager)
-        after = int(client.recv(100))  # to the datagram that came in between
+        after = int(client.recv(100))  # the reply to the datagram sent in between
     assert after != before
     assert after in server.workers()
     assert server.stop() == 0
 
 
 def restart(server: Server, manager: Manager) -> None:
-    """Start again as a service manager does: with what it has kept as descriptors from 3 on."""
+    """Restart the server as systemd does, passing the stored sockets from descriptor 3 on."""
     ((name, fds),) = manager.kept.items()
     manager.heard.clear()
     code = (
@@ -134,7 +134,7 @@ def restart(server: Server, manager: Manager) -> None:
     wait_for(lambda: manager.has_heard("READY=1"))
 
 
-def test_a_mistake_is_no_reason_to_start_again(tmp_path):
+def test_configuration_error_prevents_automatic_restart(tmp_path):
     wrong = tmp_path / "wrong.toml"
     wrong.write_text("[listen]\nudp = 'nowhere'\n")
     command = [sys.executable, "-m", "workers", "run", "-c", str(wrong)]

@@ -1,4 +1,4 @@
-"""A sharing tag moves from one real server to another: who pings, who hangs up, who writes."""
+"""Sharing tag failover between real servers: only the active one pings, hangs up, writes CDRs."""
 
 from __future__ import annotations
 
@@ -47,19 +47,19 @@ script = "FOLDER/policy.py"
 
 
 class Ends:
-    """Both telephones of a call; they answer, and remember which server asked for what, when."""
+    """Both phones of a call, which respond to requests and record which server sent each."""
 
     def __init__(self) -> None:
         self.caller, self.callee = (Phone(name, ("127.0.0.1", 0)) for name in ("a", "gw"))
         self.asked: list[tuple[str, int]] = []  # method, port of the server
 
     def call(self, server: Server) -> None:
-        """A call over a server, up to the ACK."""
+        """Set up a call through a server, up to the ACK."""
         self.caller.server = self.callee.server = ("127.0.0.1", server.port)
         answered(self.caller, self.callee, self.caller.invite("sip:gw@127.0.0.1"))
 
     def live(self, seconds: float) -> None:
-        """Answer whatever comes for a while."""
+        """Respond to all incoming requests for `seconds`."""
         end = time.monotonic() + seconds
         while (left := end - time.monotonic()) > 0:
             for phone in (self.caller, self.callee):
@@ -71,7 +71,7 @@ class Ends:
                         phone.respond(packet, 200, "OK", to=source)
 
     def live_until(self, check: Callable[[], bool]) -> None:
-        """Answer whatever comes until this is so."""
+        """Respond to all incoming requests until `check()` is true."""
         end = time.monotonic() + LIFETIME + PATIENCE_S
         while not check():
             assert time.monotonic() < end, f"{check} never became true"
@@ -108,7 +108,7 @@ def activate(server: Server, other: Server) -> None:
 
 
 def records(folder: Path) -> dict[int, list[str]]:
-    """The ids of the calls in each node's file."""
+    """Return the dialog IDs in each node's CDR file."""
     found = {}
     for node in (1, 2):
         file = folder / f"{node}.cdr"
@@ -117,7 +117,7 @@ def records(folder: Path) -> dict[int, list[str]]:
     return found
 
 
-def test_the_tag_moves_and_with_it_all_that_is_done_unasked(two, ends, tmp_path):
+def test_pings_byes_and_cdrs_follow_the_active_tag(two, ends, tmp_path):
     one, other = two
     ends.call(one)
     ends.live(2 * PING_S)
@@ -126,7 +126,7 @@ def test_the_tag_moves_and_with_it_all_that_is_done_unasked(two, ends, tmp_path)
     ends.live_until(lambda: bool(ends.askers("OPTIONS")))
     assert ends.askers("OPTIONS") == {one.port}
     activate(other, one)
-    ends.live(0.2)  # what was asked meanwhile
+    ends.live(0.2)  # requests that were already in flight
     moved = len(ends.asked)
     ends.live_until(lambda: len(records(tmp_path)[2]) == 1)
     askers = [port for method, port in ends.asked[moved:] if method == "OPTIONS"]
@@ -139,7 +139,7 @@ def test_the_tag_moves_and_with_it_all_that_is_done_unasked(two, ends, tmp_path)
     assert (len(written[1]), len(written[2])) == (0, 1)
 
 
-def test_the_tag_follows_an_address_of_this_machine(make_server):
+def test_tag_follows_local_virtual_ip(make_server):
     address = ["127.0.64.79/32", "dev", "lo"]
     added = subprocess.run(["ip", "address", "add", *address], capture_output=True, check=False)
     if added.returncode:
@@ -158,7 +158,7 @@ def test_the_tag_follows_an_address_of_this_machine(make_server):
         subprocess.run(["ip", "address", "del", *address], capture_output=True, check=False)
 
 
-def test_a_killed_clusterer_leaves_the_tag_where_it_is(two, ends, tmp_path):
+def test_killed_clusterer_does_not_move_the_tag(two, ends, tmp_path):
     one, other = two
     activate(one, other)
     before = one.children()["clusterer"]
@@ -171,7 +171,7 @@ def test_a_killed_clusterer_leaves_the_tag_where_it_is(two, ends, tmp_path):
     wait_for(lambda: acts(one) and not acts(other))
 
 
-def test_a_node_that_stops_hands_its_tag_over(two, ends):
+def test_stopping_node_hands_over_its_tag(two, ends):
     one, other = two
     activate(one, other)
     assert one.stop() == 0
@@ -193,7 +193,7 @@ async def on_request(request):
 """
 
 
-def test_a_phone_that_rings_is_given_up_by_the_node_that_takes_over(make_server, ends, tmp_path):
+def test_ring_timeout_is_enforced_by_node_that_takes_over(make_server, ends, tmp_path):
     (tmp_path / "policy.py").write_text(PATIENT.replace("GATEWAY", ends.callee.address))
     script = f'[routing]\nscript = "{tmp_path}/policy.py"\n'
     pair = Pair(lambda text, worker: make_server(text.replace("[location]", TAGGED), worker))
@@ -205,8 +205,8 @@ def test_a_phone_that_rings_is_given_up_by_the_node_that_takes_over(make_server,
     asked = ends.callee.expect(method="INVITE")
     ends.callee.respond(asked, 180, "Ringing")
     ends.caller.expect(180)
-    ends.callee.forget_the_rest()  # timer A, where this took long
-    wait_for(lambda: statistic(other, "records_applied"))  # the request is kept after a second
+    ends.callee.forget_the_rest()  # discard timer A retransmissions on a slow machine
+    wait_for(lambda: statistic(other, "records_applied"))  # the request is stored after a second
     ends.callee.expect_nothing()
     os.kill(one.pid, signal.SIGKILL)
     other.ctl("clusterer_shtag_set_active", tag="vip/1")

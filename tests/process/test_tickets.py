@@ -1,4 +1,4 @@
-"""When a process has died, its phones on TLS come back at once, by the tickets that they kept."""
+"""TLS phones resume their sessions with tickets after the streams process has crashed."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from loadtests.phones.streaming import come_back, refresh, trusting
 SETTINGS = '[tls]\ncertificate = "server.crt"\nkey = "server.key"\n'
 
 
-def test_a_ticket_outlives_the_process_that_gave_it(tmp_path: Path) -> None:
+def test_tls_session_ticket_survives_streams_crash(tmp_path: Path) -> None:
     certify(tmp_path)
     port = free_port()
     with Sipherd(tmp_path, settings=SETTINGS, streams={"tls": [f"127.0.0.1:{port}"]}) as server:

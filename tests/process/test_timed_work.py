@@ -1,4 +1,4 @@
-"""Work by the clock on real servers: one worker does it, and one node where a tag says so."""
+"""Periodic policy tasks run on one worker, and with a sharing tag on one node only."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ async def on_request(request):
 """
 
 
-def test_one_worker_runs_it_and_another_after_its_death(make_server):
+def test_periodic_task_runs_on_one_worker_and_survives_crash(make_server):
     server = make_server(SETTINGS + "[tables.runs]\n", "sip", POLICY).start()
     wait_for(lambda: (value(server, "runs", "all") or 0) >= 2)
     for pid in server.workers():
@@ -39,7 +39,7 @@ def test_one_worker_runs_it_and_another_after_its_death(make_server):
     assert value(server, "runs", "all") <= int(uptime.split()[0]) + 2
 
 
-def test_with_a_tag_the_active_node_alone_runs_it(pair):
+def test_tagged_task_runs_only_on_active_node(pair):
     more = 'insecure = true\n[tables.runs]\n[routing]\nscript = "policy.py"\n'
     made = pair.node(1, pair.url(2), more), pair.node(2, pair.url(1), more)
     for each in made:

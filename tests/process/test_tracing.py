@@ -1,4 +1,4 @@
-"""Homer, sngrep and opensips-cli get the messages of a real server."""
+"""HEP tracing from a real server to Homer, sngrep and opensips-cli."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ SERVED = SETTINGS.replace("[node]", f'[node]\ndomains = ["{DOMAIN}"]')
 
 
 class Traced:
-    """A server with phones that listens by TLS too, and the ports by which ladders name them."""
+    """A server on UDP and TLS with phones, and a name for each port in ladder diagrams."""
 
     def __init__(self, make: Make, folder: Path, more: str = "") -> None:
         path, key = certificate(folder, DOMAIN)
@@ -45,7 +45,7 @@ class Traced:
         return phone
 
     def ladder(self, copies: list[Copy], method: str) -> list[str]:
-        """Who has said what to whom, in the order of time, but for what a slow machine adds."""
+        """Return one method's messages as ladder lines, without 100 Trying or retransmissions."""
         found = []
         first = {(each.way, each.message): each for each in reversed(copies)}
         for each in sorted(first.values(), key=lambda one: one.moment):
@@ -68,7 +68,7 @@ server -> alice: 200 OK
 """.strip().splitlines()
 
 
-def test_homer_gets_all_messages_but_no_password(make_server: Make, tmp_path: Path) -> None:
+def test_homer_gets_all_messages_without_credentials(make_server: Make, tmp_path: Path) -> None:
     with Collector("udp") as homer:
         hep = f'[trace]\nhep = "udp:127.0.0.1:{homer.port}"\n[nat]\nping = 1\n'
         traced = Traced(make_server, tmp_path, hep)
@@ -93,8 +93,8 @@ def test_homer_gets_all_messages_but_no_password(make_server: Make, tmp_path: Pa
     }
 
 
-def test_one_phone_is_traced_until_its_asker_hangs_up(make_server: Make, tmp_path: Path) -> None:
-    """As the control panel asks, which listens only afterwards."""
+def test_filtered_trace_ends_when_collector_disconnects(make_server: Make, tmp_path: Path) -> None:
+    """Mimics the control panel, which starts listening only after sending the command."""
     traced = Traced(make_server, tmp_path)
     ctl = traced.server.ctl
     with Collector("tcp") as panel:
@@ -114,7 +114,7 @@ def test_one_phone_is_traced_until_its_asker_hangs_up(make_server: Make, tmp_pat
     wait_for(lambda: "it has hung up" in traced.server.log)
 
 
-def test_nobody_waits_for_a_collector_that_is_away(make_server: Make, tmp_path: Path) -> None:
+def test_unreachable_collector_does_not_block_server(make_server: Make, tmp_path: Path) -> None:
     traced = Traced(make_server, tmp_path)
     ctl = traced.server.ctl
     with traced.server.file.open("a") as file:

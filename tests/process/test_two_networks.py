@@ -1,4 +1,4 @@
-"""A server between two real networks that have no other way to each other."""
+"""A multihomed server between two real networks that are not otherwise connected."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ members.north = { uri = "sip:10.78.2.2" }
 
 
 class TwoNetworks(Network):
-    """The server's namespace, and one behind each of its interfaces."""
+    """The server's network namespace, plus one behind each of its interfaces."""
 
     def _build(self) -> None:
         for who in (PHONES, *self.nodes):
@@ -46,7 +46,7 @@ class TwoNetworks(Network):
 
 
 def phone(network: TwoNetworks, node: int, user: str, port: int = 0) -> Phone:
-    """One in a network of its own, which hears nobody but the server's address there."""
+    """Create a phone in one network that receives only from the server's address there."""
     server = (f"10.78.{node}.1", 5060)
     with network.entered(node):
         made = Phone(user, server, f"10.78.{node}.2", port)
@@ -56,7 +56,7 @@ def phone(network: TwoNetworks, node: int, user: str, port: int = 0) -> Phone:
 
 @pytest.fixture
 def network(tmp_path: Path) -> Iterator[TwoNetworks]:
-    """With a server between them."""
+    """Two networks with a running server between them."""
     (tmp_path / "s.toml").write_text(SETTINGS + PATIENT)
     command = [sys.executable, "-m", "workers", "run", "-c", str(tmp_path / "s.toml")]
     try:
@@ -72,14 +72,14 @@ def network(tmp_path: Path) -> Iterator[TwoNetworks]:
         pytest.skip(str(error))
 
 
-def test_a_gateway_is_asked_from_its_own_network(network):
+def test_gateway_is_pinged_from_address_in_its_network(network):
     with phone(network, 2, "north", 5060) as north:
         asked = north.expect(method="OPTIONS")
     assert asked.get("Via").startswith("SIP/2.0/UDP 10.78.2.1:5060;")
     assert asked.get("Contact") == "<sip:10.78.2.1:5060>"
 
 
-def test_a_call_from_one_to_the_other(network):
+def test_call_between_networks_uses_matching_via(network):
     with phone(network, 1, "alice") as alice, phone(network, 2, "bob") as bob:
         bob.register()
         talk(alice, bob)

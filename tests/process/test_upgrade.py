@@ -1,4 +1,4 @@
-"""SIGUSR2: another version of the program takes over a running server, or leaves it as it was."""
+"""SIGUSR2 upgrades a running server to another version, or leaves it unchanged on failure."""
 
 from __future__ import annotations
 
@@ -29,9 +29,9 @@ from workers.storage.setup import create
 from workers.storage.subscribers import add_user
 
 Make = Callable[..., Server]
-PATIENCE_S = 120.0  # for a program to be loaded four times, on a busy machine
+PATIENCE_S = 120.0  # allows loading the program four times on a busy machine
 
-# The real worker is compiled through and through.
+# The real worker requires the compiled modules.
 pytestmark = pytest.mark.compiled
 
 
@@ -55,7 +55,7 @@ def running(make_server: Make, programs: Programs) -> Iterator[Server]:
 
 
 def versions(server: Server) -> set[str]:
-    """Those of all processes; none while nobody can be asked."""
+    """Return the versions of all processes, or none while the control process is down."""
     try:
         return {row["Version"] for row in server.ctl("ps")["Processes"]}
     except SipherdError:
@@ -63,7 +63,7 @@ def versions(server: Server) -> set[str]:
 
 
 def upgrade(server: Server, outcome: str) -> None:
-    """Ask for an upgrade, and wait for a line that says what has become of it."""
+    """Send SIGUSR2 and wait for a new log line containing `outcome`."""
     before = server.log.count(outcome)
     server.signal(signal.SIGUSR2)
     wait_for(lambda: server.log.count(outcome) > before, PATIENCE_S)
@@ -77,7 +77,7 @@ def answers(server: Server, name: str) -> bool:
         return phone.are_answered(sent, PATIENCE_S)
 
 
-def test_another_version_takes_over_and_commands_get_their_answers_meanwhile(running, programs):
+def test_upgrade_succeeds_while_commands_keep_working(running, programs):
     assert versions(running) == {"1"}
     before = running.children()
     programs.install("2")
@@ -98,18 +98,18 @@ def test_another_version_takes_over_and_commands_get_their_answers_meanwhile(run
     assert len(after) == len(before)
     assert not set(after.values()) & set(before.values())
     assert answers(running, "new")
-    # The next one finds it as the first one did.
+    # A second upgrade works like the first.
     programs.install("3")
     running.signal(signal.SIGUSR2)
     done = " upgraded version=3 before=2"
     wait_for(lambda: trial_of(running) or done in running.log, PATIENCE_S)
-    running.signal(signal.SIGHUP)  # the next one does what this one is asked for
+    running.signal(signal.SIGHUP)  # the new version performs the reload requested from the old one
     wait_for(lambda: done in running.log and " reloaded " in running.log, PATIENCE_S)
     wait_for(lambda: versions(running) == {"3"}, PATIENCE_S)
     assert running.ctl("get_statistics", "upgrades") == {"sipherd:upgrades": 2}
 
 
-def test_a_reload_does_not_wait_for_who_holds_connections_since_before(make_server, programs):
+def test_reload_does_not_wait_for_old_streams_process(make_server, programs):
     listen = f'[listen]\ntcp = ["127.0.0.1:{free_port()}"]'
     server = make_server(SETTINGS.replace("[listen]", listen), "sip")
     programs.install("1")
@@ -123,7 +123,7 @@ def test_a_reload_does_not_wait_for_who_holds_connections_since_before(make_serv
     assert " reloaded edition=3 changed=log.level" in server.log
     editions = {each["Type"]: each["Edition"] for each in server.ctl("ps")["Processes"]}
     assert (editions["supervisor"], editions["streams"]) == (3, 1)
-    assert 0 not in editions.values()  # also of workers that still drain
+    assert 0 not in editions.values()  # including workers that are still draining
     assert server.stop() == 0
 
 
@@ -151,7 +151,7 @@ BROKEN = {
 }
 
 
-def test_what_cannot_take_over_changes_nothing_and_says_why(running, programs):
+def test_incompatible_version_is_rejected_with_reason(running, programs):
     before = running.children()
     for number, (name, (edits, said)) in enumerate(BROKEN.items(), 2):
         programs.install(str(number), edits)
@@ -165,7 +165,7 @@ def test_what_cannot_take_over_changes_nothing_and_says_why(running, programs):
 
 
 def with_more(target: str) -> dict[str, tuple[str, str]]:
-    """What a version is made of that has one more kind of process, and more counters."""
+    """Return the edits for a version with an extra process role and more counters."""
     point = '        ChildSpec("timekeeper", "workers.timekeeper.process", grace_s=grace_s),\n'
     return {
         "roles": (point, f'{point}        ChildSpec("further", {target}),\n'),
@@ -173,14 +173,14 @@ def with_more(target: str) -> dict[str, tuple[str, str]]:
     }
 
 
-def test_a_version_with_more_in_it_takes_over(running, programs):
+def test_upgrade_to_version_with_more_roles_and_counters(running, programs):
     before = running.children()
     programs.install("2", with_more("lambda child: 1 / 0"))
     upgrade(running, "upgrade failed")
     assert "version 2: further could not start" in running.log
     wait_for(lambda: running.children().keys() == before.keys(), PATIENCE_S)
     assert versions(running) == {"1"}
-    # It starts, and then another one does not: nothing is left of it.
+    # The new role starts, but another process fails, so the new role is removed again.
     control = {"control/process": ("asyncio.run(_serve(child))", "1 / 0")}
     programs.install("2-more", {**with_more('"workers.timekeeper.process"'), **control})
     upgrade(running, "version 2-more: control could not start")
@@ -191,13 +191,13 @@ def test_a_version_with_more_in_it_takes_over(running, programs):
     assert len(running.children()) == len(before) + 1
     assert (running.runtime / "processes-2.table").exists()
     assert answers(running, "new")
-    # The next one finds it all.
+    # A further upgrade inherits the additions.
     programs.install("4", with_more('"workers.timekeeper.process"'))
     upgrade(running, " upgraded version=4 before=3")
     assert running.ctl("get_statistics", "upgrades") == {"sipherd:upgrades": 2}
 
 
-def test_what_fails_after_its_trial_gives_everything_back(running, programs):
+def test_failure_after_validation_is_rolled_back(running, programs):
     before = running.children()
     point = "    handover.check()\n"
     fails = "    if 'SIPHERD_TRIAL' not in os.environ:\n        raise ValueError('too bad')\n"
@@ -205,14 +205,14 @@ def test_what_fails_after_its_trial_gives_everything_back(running, programs):
     upgrade(running, "upgrade failed")
     assert "version 2: ValueError('too bad')" in running.log
     assert running.children() == before
-    # One whose workers cannot be made ready.
+    # A version whose workers fail to start.
     point = "    worker = UdpWorker(child)\n"
     programs.install("3", {"udp/process": (point, point + "    raise ValueError('too bad')\n")})
     upgrade(running, "upgrade failed")
     assert re.search("version 3: new workers: udp worker [456] could not start", running.log)
     wait_for(lambda: running.children() == before, PATIENCE_S)
     assert versions(running) == {"1"}
-    # One whose workers serve: they are renewed once more.
+    # A version that fails after its workers are serving, so they are replaced again.
     programs.install("4", {"control/process": ("asyncio.run(_serve(child))", "1 / 0")})
     upgrade(running, "upgrade failed")
     assert "version 4: control could not start" in running.log
@@ -222,7 +222,7 @@ def test_what_fails_after_its_trial_gives_everything_back(running, programs):
     assert running.ctl("get_statistics", "upgrades_failed") == {"sipherd:upgrades_failed": 3}
 
 
-def test_a_trial_that_is_killed_and_signals_in_the_midst_change_nothing(running, programs):
+def test_killed_validation_and_concurrent_signals_are_harmless(running, programs):
     programs.install("2", {"settings/file": ("import json", "import json, time; time.sleep(600)")})
     running.signal(signal.SIGUSR2)
     trial = wait_for(lambda: trial_of(running))
@@ -232,7 +232,7 @@ def test_a_trial_that_is_killed_and_signals_in_the_midst_change_nothing(running,
     programs.install("3")
     os.kill(trial, signal.SIGKILL)
     wait_for(lambda: "upgrade refused" in running.log, PATIENCE_S)
-    # The second USR2 and the reload are still wanted; that the file says three workers is as well.
+    # The second SIGUSR2 and the reload are still pending, and the file still says three workers.
     wait_for(lambda: " upgraded version=3" in running.log, PATIENCE_S)
     wait_for(lambda: " reloaded " in running.log, PATIENCE_S)
     wait_for(lambda: len(running.children()) == 6 and versions(running) == {"3"}, PATIENCE_S)
@@ -251,7 +251,7 @@ algorithms = ["MD5"]
 
 @pytest.fixture
 def stored(pair: Pair, programs: Programs, tmp_path: Path) -> tuple[Server, Server]:
-    """Two nodes, one of version 1 that has a database and asks for passwords."""
+    """Two nodes, the first at version 1 with a database and digest authentication."""
     node, other = pair.node(1, pair.url(2)), pair.node(2, pair.url(1))
     create(url := f"sqlite:///{tmp_path}/node.db")
     add_user(url, "alice", "example.com", "example.com", "secret")
@@ -268,14 +268,14 @@ def rows(folder: Path) -> int:
     return int(found)
 
 
-def test_passwords_database_and_the_other_node_stay_through_an_upgrade(stored, programs, tmp_path):
+def test_auth_storage_and_replication_survive_upgrade(stored, programs, tmp_path):
     node, other = stored
     with Guesser(("127.0.0.1", node.port), "alice") as phone:
         assert phone.guess("secret", 0) == 200
         wait_for(lambda: are_equal(node, other) and knows(other, "alice"))
         programs.install("2")
         upgrade(node, " upgraded version=2 before=1")
-        # Workers of before may stay for a while with the transactions that they have.
+        # Old workers may stay for a while to finish their transactions.
         found = {row["Type"]: row["Version"] for row in node.ctl("ps")["Processes"]}
         assert found["storage"] == found["clusterer"] == found["timekeeper"] == "2"
         assert phone.guess("wrong", 0) == 401
@@ -286,7 +286,7 @@ def test_passwords_database_and_the_other_node_stay_through_an_upgrade(stored, p
     wait_for(lambda: knows(node, "bob"), PATIENCE_S)
 
 
-def test_term_ends_a_server_in_each_part_of_an_upgrade(stored, programs):
+def test_sigterm_stops_server_in_each_upgrade_phase(stored, programs):
     node, _ = stored
     programs.install("2", {"settings/file": ("import json", "import json, time; time.sleep(600)")})
     node.signal(signal.SIGUSR2)
@@ -306,21 +306,21 @@ def test_term_ends_a_server_in_each_part_of_an_upgrade(stored, programs):
 
 
 def trial_of(server: Server) -> int:
-    """The child that is none of the process table's."""
+    """Return the PID of the validation process (not in the process table), or 0."""
     path = Path(f"/proc/{server.pid}/task/{server.pid}/children")
     others = {int(pid) for pid in path.read_text().split()} - set(server.children().values())
     return others.pop() if others else 0
 
 
 class Installation:
-    """Versions in virtual environments beside each other, and a link, as docs/install.md has it."""
+    """Versions in side-by-side virtual environments with a symlink, as in docs/install.md."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
         self.current = folder / "sipherd"
 
     def install(self, version: str) -> Path:
-        """Build a version from the sources with pip; it finds its dependencies where ours are."""
+        """Install a version from source with pip, using this environment's dependencies."""
         sources = self.folder / f"sources-{version}"
         ignored = shutil.ignore_patterns(".*", "build", "var", "*.so", "*.egg-info", "__pycache__")
         shutil.copytree(SOURCES, sources, ignore=ignored)
@@ -334,7 +334,7 @@ class Installation:
         return place
 
     def copy(self, before: str, version: str) -> Path:
-        """A version beside another one, as pip would install it from the same sources."""
+        """Copy an installed version under a new number, as if pip had installed it."""
         old, new = (self.folder / f"sipherd-{name}" for name in (before, version))
         shutil.copytree(old, new, symlinks=True)
         (about,) = new.glob("lib/python*/site-packages/sipherd-*.dist-info")
@@ -344,7 +344,7 @@ class Installation:
         return new
 
     def choose(self, version: str) -> None:
-        """Let the link point to a version: `ln -sfn`."""
+        """Point the symlink to a version, like `ln -sfn`."""
         link = self.folder / "link"
         link.symlink_to(f"sipherd-{version}")
         os.replace(link, self.current)
@@ -354,7 +354,7 @@ PLAIN = {**os.environ, "SIPHERD_PURE": "1"}  # there is nothing to compile
 
 
 class InstalledServer(Server):
-    """The command of an installation."""
+    """A server started through the `sipherd` command of an installation."""
 
     command: Path
 
@@ -365,7 +365,7 @@ class InstalledServer(Server):
         return self
 
 
-def test_the_link_says_which_version_an_upgrade_finds(tmp_path):
+def test_upgrade_uses_version_that_symlink_points_to(tmp_path):
     installation = Installation(tmp_path)
     first, second = installation.install("0.8.1"), installation.copy("0.8.1", "0.8.2")
     installation.choose("0.8.1")
@@ -383,7 +383,7 @@ def test_the_link_says_which_version_an_upgrade_finds(tmp_path):
         assert server.stop() == 0
     finally:
         server.cleanup()
-    # Servers of 0.1.0 run what they find with their own Python.
+    # Version 0.1.0 servers run the new command with their own Python.
     words = [first / "bin" / "python", second / "bin" / "sipherd", "--version"]
     said = subprocess.run(words, check=True, capture_output=True, text=True, env=PLAIN).stdout
     assert said == f"sipherd 0.8.2 in {second}\n"

@@ -1,4 +1,4 @@
-"""A worker dies while an INVITE waits for somebody else's answer: another goes on (R20)."""
+"""An INVITE that awaits a lookup is still handled after its worker crashes (R20)."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ timeout_seconds = 5
 
 
 class Peers:
-    """A web server, a name server and a phone that say nothing yet."""
+    """A web server, a DNS server and a phone that do not respond until told to."""
 
     def __init__(self) -> None:
         self.web = socket.create_server(("127.0.0.1", 0))
@@ -53,13 +53,13 @@ class Peers:
             each.settimeout(10)
 
     def fill(self, text: str) -> str:
-        """Settings or a policy with their ports."""
+        """Substitute the peers' ports into settings or a policy."""
         for name, each in (("WEB", self.web), ("DNS", self.names), ("PHONE", self.phone)):
             text = text.replace(name, str(each.getsockname()[1]))
         return text
 
     def answer_web(self) -> None:
-        """Let the next question have its answer; those of the dead worker are over."""
+        """Respond to the killed worker's HTTP request and then to the new one."""
         self.web.settimeout(10)
         for _ in range(2):
             connection, _ = self.web.accept()
@@ -67,7 +67,7 @@ class Peers:
             connection.close()
 
     def answer_names(self) -> None:
-        """Say where the phone is, until it is called."""
+        """Respond to DNS queries with the phone's address until the phone is called."""
         self.phone.settimeout(0.05)
         while True:
             data, source = self.names.recvfrom(4_096)
@@ -104,7 +104,7 @@ def frozen(server: Server, name: str) -> Iterator[None]:
 
 
 def lose_workers(server: Server) -> None:
-    """Kill them all, and see others in their place."""
+    """Kill all workers and wait for their replacements."""
     before = server.workers()
     for pid in before:
         os.kill(pid, signal.SIGKILL)
@@ -118,7 +118,7 @@ def server(make_server: Callable[..., Server], peers: Peers) -> Server:
 
 @pytest.fixture
 def caller(server: Server) -> Iterator[Callable[[str], None]]:
-    """Send an INVITE, always the same, and hear nothing: after a 100 nobody asks again."""
+    """A function that sends the same INVITE and expects no 100, which would stop retransmission."""
     with server.client() as client:
 
         def call(user: str) -> None:
@@ -132,7 +132,7 @@ def caller(server: Server) -> Iterator[Callable[[str], None]]:
         yield call
 
 
-def test_for_a_web_server(server, peers, caller):
+def test_invite_awaiting_http_survives_worker_crash(server, peers, caller):
     caller("web")
     lose_workers(server)
     caller("web")
@@ -141,7 +141,7 @@ def test_for_a_web_server(server, peers, caller):
     assert caller.client.recv(4_096).startswith(b"SIP/2.0 200")
 
 
-def test_for_a_database(server, caller):
+def test_invite_awaiting_sql_survives_worker_crash(server, caller):
     with frozen(server, "storage"):
         caller("database")
         lose_workers(server)
@@ -150,7 +150,7 @@ def test_for_a_database(server, caller):
     assert caller.client.recv(4_096).startswith(b"SIP/2.0 200")
 
 
-def test_for_a_name_server(server, peers, caller):
+def test_invite_awaiting_dns_survives_worker_crash(server, peers, caller):
     caller("names")
     lose_workers(server)
     caller("names")

@@ -1,4 +1,4 @@
-"""The address of a cluster moves while a call waits for an app: the other node rings it."""
+"""After a failover, the other node completes a call that is waiting for a pushed app."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tests.process.process_harness import wait_for
 pytestmark = pytest.mark.compiled
 
 
-def test_the_other_node_goes_on_waiting(make_server: Make) -> None:
+def test_call_waiting_for_push_survives_failover(make_server: Make) -> None:
     pair, ports = Pair(make_server), {1: free_port(), 2: free_port()}
     with PushService() as service:
         more = f'insecure = true\n[push]\nurl = "{service.url}"\n'
@@ -37,7 +37,8 @@ def test_the_other_node_goes_on_waiting(make_server: Make) -> None:
             invite = caller.invite("app")
             caller.send(invite)
             assert service.told.get(timeout=PATIENCE_S)["event"] == "call"
-            wait_for(lambda: status(two)["records"] == 2)  # the app, and who waits for it
+            # the app's binding and the waiting request
+            wait_for(lambda: status(two)["records"] == 2)
             one.kill()
             two.ctl("clusterer_shtag_set_active", "vip/1")
             app.server = ("127.0.0.1", ports[2])

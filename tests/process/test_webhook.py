@@ -1,4 +1,4 @@
-"""A web server that was away gets every event, whoever was killed meanwhile."""
+"""A webhook receiver that was down gets every event later, despite process crashes."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ MORTAL = ("timekeeper", "lookups", "udp worker 1", "udp worker 2", "udp worker 3
 
 
 class Receiver(BaseHTTPRequestHandler):
-    """Takes what has the right signature."""
+    """An HTTP handler that checks the signature and stores the events."""
 
     taken: list[dict[str, Any]]
 
@@ -58,7 +58,7 @@ def port() -> int:
 
 @pytest.fixture
 def receive(port: int) -> Iterator[Any]:
-    """Have the web server come; what it takes."""
+    """A function that starts the webhook receiver and returns its list of events."""
     servers: list[tuple[ThreadingHTTPServer, threading.Thread]] = []
 
     def begin() -> list[dict[str, Any]]:
@@ -90,7 +90,7 @@ def statistic(server, name: str) -> int:
     return int(server.ctl("get_statistics", f"webhook_{name}")[f"sipherd:webhook_{name}"])
 
 
-def test_nothing_is_lost_while_it_is_away(make_server, port, receive):
+def test_no_event_is_lost_while_receiver_is_down(make_server, port, receive):
     server = make_server(HERE + MORE.replace("PORT", str(port)), "sip").start()
     to = ("127.0.0.1", server.port)
     with Phone("alice", to) as alice, Phone("bob", to) as bob, Phone("carol", to) as carol:
@@ -107,7 +107,7 @@ def test_nothing_is_lost_while_it_is_away(make_server, port, receive):
         kill(server, "timekeeper")
         wait_for(lambda: statistic(server, "waiting") == 7)
         taken = receive()
-        kill(server, "lookups")  # the next one does not wait as long as this one would
+        kill(server, "lookups")  # resets the retry backoff
         wait_for(lambda: len({each["id"] for each in taken}) == 7)
     assert [each["number"] for each in taken] == [1, 2, 3, 4, 5, 6, 7]
     assert sorted(each["type"] for each in taken) == [

@@ -1,52 +1,56 @@
-"""Runs a text scenario: commands, and under each the datagrams that the proxy sent.
+"""Runs a text scenario: commands, each block followed by the datagrams that the proxy sent.
 
     phone bob 192.0.2.2:5060
     register bob
     ----
     bob <- 200 OK | Contact: <sip:bob@192.0.2.2:5060>;expires=3600
 
-Commands, one a line, `----`, the expected output, an empty line. Lines that start with # are
-comments.
+A block has one command per line, `----`, the expected output, and an empty line. Lines starting
+with # are comments. `world [key=value …]` configures a non-default proxy and must come first:
 
-world [key=value …]   the proxy of this scenario, when it is not the usual one; comes first:
-    listeners=A,B     its addresses (default 192.0.2.100:5060), A=C known as C; each leads to a /24
-    streams=tcp:A     where it takes connections
-    policy=NAME       a policy of policies.py (default: conf/routing.py)
-    names=H:A+B,…     what the DNS says; dns=waits: only on the command `dns`
-    capacity=N        transactions of the worker; RULE=N: a rule of the registrar
-    dialogs=N         room for so many tracked calls; profiles=A,B no_value=C automatic=no
-                      when_full=refuse sharing_tag=T: the other settings of [dialog]
-phone NAME ADDRESS [user=] [to=ADDRESS]  a telephone; its AoR is sip:USER@example.com, and it
-                                         speaks to the proxy's listener `to`
-registered NAME ADDRESS [user= to= q=]   a telephone that has registered
-connect NAME                             it speaks by a new connection; its last one has ended
-register NAME [expires= contact= …]      options of Telephone.request go through; contact=none
-request NAME METHOD URI [key=value …]    outside a dialog; headers="A: b|C: d" adds lines
-dialog NAME METHOD [key=value …]         inside the telephone's dialog
-invite NAME USER [key=value …]           INVITE sip:USER@example.com
-reply NAME STATUS [METHOD] [key=value …] answers the last such request (default INVITE)
-ack NAME [tag=] · bye NAME · cancel NAME by the book; tag= says which 2xx
-again NAME [KIND]                        the last datagram of NAME once more; KIND: INVITE, 486, …
-send NAME · crlf NAME                    the message in the lines that follow; a keep-alive
-wait SECONDS                             time passes; lines then begin with the moment
-dns                                      the resolver answers
-down ADDRESS · up ADDRESS                datagrams to it cannot be sent, can be sent
-show KIND…                               whole header lines of KIND in each line from now on;
-                                         `branch` is the branch of our Via; what we sign is shown
-                                         as #, branches numbered as they appear
-forget                                   the worker dies and is replaced: no transaction is known
-shared                                   another node has heard of the tracked calls as they are
-elsewhere                                the address moves to that node, which knows nothing newer
-count NAME…                              statistics
-calls                                    the tracked calls: states, legs, how they ended
-records                                  all that is known of them, times in seconds from the start
-profile NAME [VALUE]                     the size of a profile
-sweep                                    what the timekeeper does each second
-left                                     transactions, timers and transfers there are
-{branch}, {cookie} and {did} stand for the branch and what the Record-Route had that the proxy made
-last.
-Values with spaces are written key="a b". Whatever sends takes source=ADDRESS (not its own) and
-swap="REGEX -> TEXT" (the datagram is altered so before it is sent).
+    listeners=A,B     its addresses (default 192.0.2.100:5060), each on a /24; A=C advertises C
+    streams=tcp:A     its stream listeners
+    policy=NAME       a policy from policies.py (default: conf/routing.py)
+    names=H:A+B,…     DNS records; with dns=waits, they resolve only on the `dns` command
+    capacity=N        the worker's transaction capacity
+    RULE=N            a registrar rule
+    dialogs=N         dialog capacity; further [dialog] settings are profiles=A,B no_value=C
+                      automatic=no when_full=refuse sharing_tag=T
+
+The other commands are:
+
+    phone NAME ADDRESS [user=] [to=]         a phone with AoR sip:USER@example.com that sends
+                                             to the listener `to`
+    registered NAME ADDRESS [user= to= q=]   a phone that has already registered
+    connect NAME                             close the phone's connection and open a new one
+    register NAME [expires= contact= …]      takes Telephone.request's options and contact=none
+    request NAME METHOD URI [key=value …]    out of dialog; headers="A: b|C: d" adds headers
+    dialog NAME METHOD [key=value …]         in the phone's dialog
+    invite NAME USER [key=value …]           INVITE sip:USER@example.com
+    reply NAME STATUS [METHOD] [key=value …] respond to the last such request (default INVITE)
+    ack NAME [tag=], bye NAME, cancel NAME   as in RFC 3261; tag= selects the 2xx
+    again NAME [KIND]                        retransmit the last datagram; KIND: INVITE, 486, …
+    send NAME                                send the message in the following lines
+    crlf NAME                                send a keepalive
+    wait SECONDS                             advance the time; output lines get timestamps
+    dns                                      let the resolver respond
+    down ADDRESS, up ADDRESS                 make sending to the address fail, or work again
+    show KIND…                               also print these headers from now on; `branch` is
+                                             the proxy's Via branch, numbered by appearance;
+                                             signatures are shown as #
+    forget                                   replace the worker, losing all transactions
+    shared                                   replicate the current dialogs to another node
+    elsewhere                                fail over to that node, which has nothing newer
+    count NAME…                              print statistics
+    calls                                    print the dialogs' states, legs and end reasons
+    records                                  print all dialog fields, times relative to the start
+    profile NAME [VALUE]                     print the size of a profile
+    sweep                                    run the timekeeper's once-per-second sweep
+    left                                     print remaining transactions, timers and transfers
+
+{branch} expands to the proxy's latest branch, and {cookie} and {did} to the parameters of its
+latest Record-Route. Write values with spaces as key="a b". Every sending command accepts
+source=ADDRESS to override the source and swap="REGEX -> TEXT" to edit the datagram first.
 """
 
 from __future__ import annotations
@@ -89,12 +93,12 @@ OUR_BRANCH = re.compile(rb"branch=(z9hG4bK[0-9a-f]{32})\b")
 SIGNED = re.compile(rb"(;k=|;tag=)[0-9a-f]{16}\b")
 LISTENERS = "192.0.2.100:5060"
 UNTOLD = {"key", "tag", "version", "counter", "branch", "caller", "callees", "media"}
-LISTS = {"hidden", "joined", "parked", "plan", "timers"}  # of names and values
+LISTS = {"hidden", "joined", "parked", "plan", "timers"}  # fields with name/value pairs
 UNREADABLE = {b"refer", b"source"}  # a whole message, and a sockaddr
 
 
 class TellingSweep(Sweep):
-    """The timekeeper's: what is due in a dialog is for its worker to do."""
+    """A timekeeper sweep that collects due dialogs for the worker instead of handling them."""
 
     def __init__(self, tracker: Tracker) -> None:
         super().__init__(tracker)
@@ -112,7 +116,7 @@ class TellingSweep(Sweep):
 
 
 class Flow:
-    """One scenario being played."""
+    """The interpreter state of one scenario."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
@@ -168,7 +172,7 @@ class Flow:
         return self._world
 
     def run(self, block: list[str]) -> list[str]:
-        """Commands, one a line, and after `send` its message; the lines they print."""
+        """Run a block of commands and return the output. The lines after `send` are its message."""
         printed = []
         while block:
             command, *block = block
@@ -184,7 +188,7 @@ class Flow:
         return line
 
     def remember(self, message: Message) -> None:
-        """What a scenario may ask for later."""
+        """Store the message's branch, cookie and dialog ID for later placeholders."""
         if message.is_request:
             self.made["{branch}"] = message.branch.decode()
         cookie = COOKIE.search(message.header(RECORD_ROUTE) or b"")
@@ -219,7 +223,7 @@ class Flow:
         return lines
 
     def summary(self, one: Sent) -> str:
-        """Start line, then what tells one hop from the next."""
+        """Summarise a message: its start line, per-hop details and any selected headers."""
         message = one.message
         if not message.is_request:
             text = f"{message.status} {message.reason.decode()} ({message.cseq_method})"
@@ -238,15 +242,15 @@ class Flow:
         return text
 
     def number(self, branch: bytes) -> int:
-        """Branches of ours are numbered as they appear."""
+        """Return the sequence number of one of the proxy's branches, in order of appearance."""
         return self.branches.setdefault(branch, len(self.branches) + 1)
 
     def plain(self, value: bytes) -> str:
-        """A header value without our signatures, which nobody can read."""
+        """Return a header value with the proxy's branches numbered and its signatures masked."""
         value = OUR_BRANCH.sub(lambda found: b"branch=#%d" % self.number(found[1]), value)
         return SIGNED.sub(rb"\1#", value).decode()
 
-    # -- the stage ----------------------------------------------------------------------------
+    # -- setup --------------------------------------------------------------------------------
 
     def make_world(self, **options: str) -> list[str]:
         listeners = tuple(options.pop("listeners", LISTENERS).split(","))
@@ -339,7 +343,7 @@ class Flow:
         return []
 
     def move(self) -> list[str]:
-        """That node's table of calls is ours, with what stood in it when it was told last."""
+        """Fail over to another node, whose dialog table is the snapshot taken by `share`."""
         table = self.world.dialog_table
         for key, _ in table.scan(0, 1000)[0]:
             _, stamp = table.snapshot(key)
@@ -364,7 +368,7 @@ class Flow:
         return [f"servers {servers}, clients {clients}, timers {timers}{more}"]
 
     def calls(self) -> list[str]:
-        """Every tracked call, one line each."""
+        """Return one line per tracked dialog, followed by the gauges."""
         lines = []
         for key, payload in self.world.dialog_table.scan(0, 1000)[0]:
             record = decode(key, payload)
@@ -378,7 +382,7 @@ class Flow:
         return [*sorted(lines), f"early {early}, active {active}"]
 
     def records(self) -> list[str]:
-        """Every field of every tracked call that says something, but what is drawn or hashed."""
+        """Return the non-empty fields of every dialog, except random or hashed ones."""
         began = WALL_MS + round((self.world.started - 1000) * 1000)
         lines = []
         for key, payload in self.world.dialog_table.scan(0, 1000)[0]:
@@ -395,13 +399,13 @@ class Flow:
         return [f"{name} {value}".rstrip() + f": {size}"]
 
     def tag(self, name: str, state: str) -> list[str]:
-        """What the clusterer says of a sharing tag."""
+        """Set the state of a sharing tag, as the clusterer would."""
         assert self.page is not None
         self.page.set_tag(name.encode(), self.page.epoch(name.encode()) + 1, state == "active")
         return []
 
     def sweep(self) -> list[str]:
-        """What the timekeeper does each second."""
+        """Run the timekeeper's once-per-second sweep and the worker's follow-up actions."""
         assert self.world.worker.dialogs is not None
         sweep = TellingSweep(self.world.worker.dialogs)
         due = sweep.sweep()
@@ -412,7 +416,7 @@ class Flow:
         return [f"due {due}, members removed {removed}", *self.describe(self.world.collect())]
 
     def end(self, call_id: str) -> list[str]:
-        """An operator ends a call; no worker has been told yet."""
+        """Mark a call as ended by an operator, without notifying the worker yet."""
         tracker = self.world.worker.dialogs
         assert tracker is not None
         for key, _ in self.world.dialog_table.scan(0, 1000)[0]:
@@ -422,7 +426,7 @@ class Flow:
                 dialog.change(partial(want_end, now=tracker.store.wall))
         return []
 
-    # -- what telephones send -----------------------------------------------------------------
+    # -- messages from phones -----------------------------------------------------------------
 
     def register(self, name: str, source: str = "", swap: str = "", **options: str) -> list[str]:
         phone = self.phones[name]
@@ -478,7 +482,7 @@ class Flow:
 
 
 def told(part: DialogRecord | Leg, began_ms: int) -> str:
-    """The fields of a record, or of a side, that say something."""
+    """Format the non-empty fields of a dialog record or leg."""
     words = []
     for each in fields(part):
         value = getattr(part, each.name)
@@ -499,13 +503,13 @@ def told(part: DialogRecord | Leg, began_ms: int) -> str:
 
 
 def readable(text: bytes) -> str:
-    """A text of a record on one line, without our signatures."""
+    """Format a record's bytes on one line, with signatures masked."""
     text = SIGNED.sub(rb"\1#", text)
     return "".join(chr(each) if 32 <= each < 127 else f"\\{each:x}" for each in text)
 
 
 def dialog_settings(options: dict[str, str]) -> settings.DialogSettings | None:
-    """`[dialog]` of a world: dialogs=CAPACITY, and its other settings by their names."""
+    """Build the `[dialog]` settings from the options of the `world` command."""
     listed = {
         setting: tuple(filter(None, options.pop(name, "").split(",")))
         for name, setting in (("profiles", "profiles"), ("no_value", "profiles_no_value"))
@@ -521,20 +525,20 @@ def dialog_settings(options: dict[str, str]) -> settings.DialogSettings | None:
 
 
 def perform(verbs: dict[str, Callable[..., list[str]]], command: str) -> list[str]:
-    """What a command prints, by its verb."""
+    """Run one command by its verb and return its output."""
     verb, *words = shlex.split(command)
     options = dict(word.split("=", 1) for word in words if is_option(word))
     return verbs[verb](*(word for word in words if not is_option(word)), **options)
 
 
 def is_option(word: str) -> bool:
-    """Whether a word is key=value (a URI's parameters do not count)."""
+    """Return True if a word is key=value. URIs with parameters do not count."""
     key, equals, _ = word.partition("=")
     return bool(equals) and key.replace("_", "").isalpha()
 
 
 def play(path: Path, flow: Flow) -> str:
-    """The scenario's text as it should stand in the file."""
+    """Run a scenario file and return its text with the actual output filled in."""
     out: list[str] = []
     block: list[str] = []
     expected = False

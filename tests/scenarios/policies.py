@@ -1,4 +1,4 @@
-"""Policies for scenarios that want another than conf/routing.py."""
+"""Policies for the scenarios that do not use conf/routing.py, selected by function name."""
 
 from functools import partial
 
@@ -12,7 +12,7 @@ ELSEWHERE = b"sip:voicemail@192.0.2.9:5060"
 
 
 def with_registrar(policy: Policy) -> Policy:
-    """The policy with a registrar in front of it."""
+    """Wrap a policy so that REGISTER requests are saved first."""
 
     async def on_request(request: Request) -> None:
         if request.method == "REGISTER":
@@ -24,7 +24,7 @@ def with_registrar(policy: Policy) -> Policy:
 
 
 async def relay_all(request: Request) -> None:
-    """Relay to the registered contacts, else to the Request-URI; nothing is refused."""
+    """Relay to the registered contacts, or else to the Request-URI; reject nothing."""
     targets = request.lookup() if request.is_for_us and not request.in_dialog else []
     if targets:
         request.relay(targets)
@@ -33,119 +33,119 @@ async def relay_all(request: Request) -> None:
 
 
 async def record_all(request: Request) -> None:
-    """As relay_all, with Record-Route in every request, and by a media engine if there is one."""
+    """Relay like `relay_all`, with Record-Route and, if configured, a media relay."""
     request.record_route()
     request.anchor_media()
     await relay_all(request)
 
 
 async def hides(request: Request) -> None:
-    """As relay_all, and neither side sees the other."""
+    """Relay with topology hiding."""
     request.hide()
     await relay_all(request)
 
 
 async def hides_all(request: Request) -> None:
-    """The same, and the callee gets another Call-ID."""
+    """Relay with topology hiding, including the Call-ID."""
     request.hide(call_id=True)
     await relay_all(request)
 
 
 async def hides_by_users(request: Request) -> None:
-    """As `hides`, and Contacts have no parameters."""
+    """Relay with topology hiding, using Contacts without parameters."""
     request.hide(user=True, did_in_user=True)
     await relay_all(request)
 
 
 async def stands_between(request: Request) -> None:
-    """Each side has a call of its own with the server."""
+    """Relay in B2BUA mode."""
     request.stand_between()
     await relay_all(request)
 
 
 async def stands_with_users(request: Request) -> None:
-    """The same, and Contacts keep their users."""
+    """Relay in B2BUA mode, keeping the user parts of Contacts."""
     request.stand_between(user=True)
     await relay_all(request)
 
 
 async def renegotiates(request: Request) -> None:
-    """Who is transferred makes a new offer to the new party."""
+    """Perform transfers in which the transferee makes a new SDP offer to the target."""
     call = await request.transfer(renegotiate=True) if request.method == "REFER" else request
     if call is not None:
         await record_all(call)
 
 
 async def holds(request: Request) -> None:
-    """Who is transferred waits on hold."""
+    """Perform transfers with the transferee on hold."""
     call = await request.transfer(music="hold") if request.method == "REFER" else request
     if call is not None:
         await record_all(call)
 
 
 async def tells_the_result(request: Request) -> None:
-    """Who transfers hears how it ended, and nothing before."""
+    """Perform transfers that notify the transferor only of the final result."""
     call = await request.transfer(notify="result") if request.method == "REFER" else request
     if call is not None:
         await record_all(call)
 
 
 async def dismisses(request: Request) -> None:
-    """Who transfers is out of it at once."""
+    """Perform transfers that release the transferor at once."""
     call = await request.transfer(notify="never") if request.method == "REFER" else request
     if call is not None:
         await record_all(call)
 
 
 async def cancels(request: Request) -> None:
-    """Who transfers and hangs up does not want it any more."""
+    """Perform transfers that are cancelled when the transferor hangs up."""
     call = await request.transfer(on_leave="cancel") if request.method == "REFER" else request
     if call is not None:
         await record_all(call)
 
 
 async def hides_watched(request: Request) -> None:
-    """Hidden calls whose sides are asked now and then whether they are there."""
+    """Relay with topology hiding and in-dialog OPTIONS pings to both parties."""
     if request.method == "INVITE" and not request.in_dialog:
         request.create_dialog("Pp")
     await hides(request)
 
 
 async def stands_watched(request: Request) -> None:
-    """The same in calls in which each side speaks to the server."""
+    """Relay in B2BUA mode with in-dialog OPTIONS pings to both parties."""
     if request.method == "INVITE" and not request.in_dialog:
         request.create_dialog("Pp")
     await stands_between(request)
 
 
 async def raising(request: Request) -> None:
-    """A mistake in the script."""
+    """Raise an exception."""
     raise KeyError(request.method)
 
 
 async def raising_while_ringing(request: Request) -> None:
-    """A mistake behind a relay."""
+    """Raise an exception after starting a relay."""
     request.relay(request.lookup())
     raise KeyError(request.method)
 
 
 async def thoughtful(request: Request) -> None:
-    """As relay_all, after a while."""
+    """Sleep for a second and then relay like `relay_all`."""
     await request.sleep(1)
     await relay_all(request)
 
 
 async def mute(request: Request) -> None:
-    """Forgets to answer."""
+    """Return without responding."""
 
 
 async def silent(request: Request) -> None:
-    """Drops on purpose."""
+    """Drop the request on purpose."""
     request.drop()
 
 
 async def voicemail(request: Request) -> None:
-    """Busy and unanswered calls go to voicemail."""
+    """Send busy and unanswered calls to voicemail."""
     if request.in_dialog:
         await relay_all(request)
         return
@@ -155,7 +155,7 @@ async def voicemail(request: Request) -> None:
 
 
 async def follows(request: Request) -> None:
-    """Goes where phones redirect their calls, but not for ever."""
+    """Follow up to three 3xx redirects."""
     if request.in_dialog:
         request.relay()
         return
@@ -169,7 +169,7 @@ async def follows(request: Request) -> None:
 
 
 async def hides_outside(request: Request) -> None:
-    """Shows who calls to phones, and not to whom the call goes if they fail."""
+    """Show the caller's identity to registered phones, but not to the fallback target."""
     if request.in_dialog:
         request.relay()
         return
@@ -180,26 +180,26 @@ async def hides_outside(request: Request) -> None:
 
 
 async def rings_on(request: Request) -> None:
-    """One phone's 603 is nobody else's."""
+    """Keep the other branches ringing after one phone's 603."""
     outcome = await request.relay(request.lookup(), timeout=20, ring_on=True)
     request.log("relay ended", level="debug", status=outcome.status)
 
 
 async def excuse(request: Request) -> None:
-    """Answers by itself after a failure."""
+    """Replace a failure response with a local 480."""
     outcome = await request.relay(request.lookup())
     if outcome.status >= 300:
         request.reply(480, f"Sorry, {outcome.status}")
 
 
 async def twice_at_once(request: Request) -> None:
-    """Two relays without waiting for the first: one fork."""
+    """Start two relays without awaiting the first, which makes one parallel fork."""
     request.relay(request.lookup())
     request.relay([target_for(ELSEWHERE)])
 
 
 async def same_again(request: Request) -> None:
-    """After a failure, the same target once more."""
+    """Retry the same targets after a 486."""
     targets = request.lookup()
     outcome = await request.relay(targets)
     if outcome.status == 486:
@@ -207,13 +207,13 @@ async def same_again(request: Request) -> None:
 
 
 async def reply_while_ringing(request: Request) -> None:
-    """Rings somebody and answers by itself without waiting."""
+    """Start a relay and reply locally without awaiting it."""
     request.relay(request.lookup())
     request.reply(480)
 
 
 async def greedy(request: Request) -> None:
-    """Goes on after a success as if there had been none."""
+    """Reply and relay again, even after a successful relay."""
     outcome = await request.relay(request.lookup())
     request.reply(480, f"After {outcome.status}")
     again = await request.relay(request.lookup())
@@ -221,30 +221,30 @@ async def greedy(request: Request) -> None:
 
 
 async def drop_after_failure(request: Request) -> None:
-    """Does not want to answer after a failure."""
+    """Drop the request after the relay has failed."""
     await request.relay(request.lookup())
     request.drop()
 
 
 class Never:
-    """Something that is no outcome of a relay."""
+    """An awaitable that the proxy core does not know."""
 
     def __await__(self):  # type: ignore[no-untyped-def]
         yield 7
 
 
 async def waits_for_nothing(request: Request) -> None:
-    """Awaits what the core does not know."""
+    """Await an object that the proxy core does not know."""
     await Never()  # type: ignore[no-untyped-call]
 
 
 async def waits_for_another(request: Request) -> None:
-    """Awaits an outcome that nobody will ever set."""
+    """Await an `Outcome` that is never completed."""
     await Outcome()
 
 
 async def impatient(request: Request) -> None:
-    """Waits for nobody for long, and hides who calls."""
+    """Relay anonymously with short timeouts, then fall back to voicemail."""
     if request.in_dialog:
         await relay_all(request)
         return
@@ -257,13 +257,13 @@ async def impatient(request: Request) -> None:
 
 
 async def limits_told(request: Request) -> None:
-    """Says which failure a relay ended with."""
+    """Reply 599 with the status that the relay ended with."""
     outcome = await request.relay(request.lookup())
     request.reply(599, f"Relay ended with {outcome.status}")
 
 
 async def capped(request: Request) -> None:
-    """Two calls for each caller at a time; the third is busy."""
+    """Limit each caller to two concurrent calls and reject the third as busy."""
     if request.in_dialog:
         request.relay()
         return
@@ -276,14 +276,14 @@ async def capped(request: Request) -> None:
 
 
 async def watched(request: Request) -> None:
-    """Calls whose sides are pinged both ways, and that end when a CANCEL crosses their answer."""
+    """Ping both parties with OPTIONS and re-INVITE, and end calls whose CANCEL crosses the 2xx."""
     if request.method == "INVITE" and not request.in_dialog:
         request.create_dialog("PpRrE", timeout=1_000)
     await relay_all(request)
 
 
 async def validating(request: Request) -> None:
-    """Says what is wrong with a request inside a dialog, and mends its route."""
+    """Report the validation result of an in-dialog INFO, and fix the route of other requests."""
     if request.in_dialog:
         if request.dialog is None:
             request.reply(481)
@@ -298,7 +298,7 @@ async def validating(request: Request) -> None:
 
 
 async def transfers(request: Request, policy: Policy) -> None:
-    """Transfers are carried out by the server; the calls are another policy's."""
+    """Perform transfers on the server and route all calls with another policy."""
     call: Request | None = request
     if request.method == "REFER" and request.in_dialog:
         call = await request.transfer()
@@ -307,23 +307,23 @@ async def transfers(request: Request, policy: Policy) -> None:
 
 
 async def transfers_for_bob(request: Request, policy: Policy = record_all) -> None:
-    """What others ask for is left to the other side."""
+    """Perform only Bob's transfers; forward other REFERs to the remote party."""
     is_bob = request.message.from_tag == b"bob"
     await (transfers(request, policy) if is_bob else policy(request))
 
 
 async def stands_and_transfers_for_bob(request: Request) -> None:
-    """The same in calls in which each side speaks to the server."""
+    """Perform only Bob's transfers, with calls in B2BUA mode."""
     await transfers_for_bob(request, stands_between)
 
 
 async def hides_and_transfers(request: Request) -> None:
-    """Hidden calls."""
+    """Perform transfers, with topology hiding including the Call-ID."""
     await transfers(request, hides_all)
 
 
 async def hides_and_plays_music(request: Request, policy: Policy = hides) -> None:
-    """Hidden calls; who is transferred waits at a media server."""
+    """Perform transfers with music on hold from a media server, with topology hiding."""
     call = (
         await request.transfer(music="sip:moh@192.0.2.9") if request.method == "REFER" else request
     )
@@ -332,27 +332,27 @@ async def hides_and_plays_music(request: Request, policy: Policy = hides) -> Non
 
 
 async def stands_and_plays_music(request: Request) -> None:
-    """The same in calls in which each side speaks to the server."""
+    """Perform transfers with music on hold from a media server, in B2BUA mode."""
     await hides_and_plays_music(request, stands_between)
 
 
 async def stands_and_transfers(request: Request) -> None:
-    """Calls in which each side speaks to the server."""
+    """Perform transfers, with calls in B2BUA mode."""
     await transfers(request, stands_between)
 
 
 async def stands_before_bob(request: Request) -> None:
-    """The same, if this user is called."""
+    """Perform transfers, with B2BUA mode only for calls to Bob."""
     await transfers(request, partial(stands_before, b"bob"))
 
 
 async def stands_before_carol(request: Request) -> None:
-    """The same with another user."""
+    """Perform transfers, with B2BUA mode only for calls to Carol."""
     await transfers(request, partial(stands_before, b"carol"))
 
 
 async def stands_before(user: bytes, request: Request) -> None:
-    """Each side speaks to the server in calls to one user."""
+    """Use B2BUA mode for calls to one user and Record-Route for all others."""
     if request.uri.user == user and not request.in_dialog:
         request.stand_between()
     else:
@@ -361,7 +361,7 @@ async def stands_before(user: bytes, request: Request) -> None:
 
 
 async def plays_music(request: Request, notify: str = "progress", anew: bool = False) -> None:
-    """Who is transferred waits at a media server."""
+    """Perform transfers with music on hold from a media server."""
     call: Request | None = request
     if request.method == "REFER" and request.in_dialog:
         call = await request.transfer(notify=notify, music="sip:moh@192.0.2.9", renegotiate=anew)
@@ -370,17 +370,17 @@ async def plays_music(request: Request, notify: str = "progress", anew: bool = F
 
 
 async def plays_music_to_an_offer(request: Request) -> None:
-    """The same, and who is transferred is asked for an offer first."""
+    """Perform transfers with music on hold, first asking the transferee for an SDP offer."""
     await plays_music(request, anew=True)
 
 
 async def plays_music_and_dismisses(request: Request) -> None:
-    """The same, and who transfers is out of it at once."""
+    """Perform transfers with music on hold, releasing the transferor at once."""
     await plays_music(request, "never")
 
 
 async def parks(request: Request, music: str = "") -> None:
-    """Numbers that begin with 70 are parking places, and who calls 799 waits there at once."""
+    """Treat numbers starting with 70 as parking slots, and park callers to 799 directly."""
     place = request.uri.user
     if request.method == "REFER":
         call = await request.transfer()
@@ -401,12 +401,12 @@ async def parks(request: Request, music: str = "") -> None:
 
 
 async def parks_with_music(request: Request) -> None:
-    """The same, and a media server plays."""
+    """Park calls like `parks`, with music on hold from a media server."""
     await parks(request, "sip:moh@192.0.2.9")
 
 
 async def announces(request: Request) -> None:
-    """A caller hears how much he has, talks, and hears what is left."""
+    """Play an announcement to the caller before and after each call."""
     if request.method == "INVITE" and not request.in_dialog and request.uri.host != b"192.0.2.9":
         if request.dialog is None:
             request.on_hang_up(request.uri.raw)
@@ -417,14 +417,14 @@ async def announces(request: Request) -> None:
 
 
 async def parks_hidden(request: Request) -> None:
-    """The same, and neither side sees the other, nor where somebody waits."""
+    """Park calls like `parks`, with topology hiding that also covers the slot."""
     if request.method == "INVITE" and not request.in_dialog:
         request.hide()
     await parks(request)
 
 
 async def picks_up(request: Request, policy: Policy = record_all) -> None:
-    """*8 and a user takes what rings there."""
+    """Pick up the call that is ringing at a user when *8 and that user is dialled."""
     if not request.uri.user.startswith(b"*8") or request.in_dialog:
         await transfers(request, policy)
     elif not await request.pick_up(request.uri.user[2:]):
@@ -432,5 +432,5 @@ async def picks_up(request: Request, policy: Policy = record_all) -> None:
 
 
 async def stands_and_picks_up(request: Request) -> None:
-    """The same with calls in which each side speaks to the server."""
+    """Pick up calls like `picks_up`, in B2BUA mode."""
     await picks_up(request, stands_between)

@@ -1,4 +1,4 @@
-"""A telephone for scenarios: builds requests and responses by the book, remembers its dialog."""
+"""A phone for scenarios that builds RFC 3261 requests and responses and tracks its dialog."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from proxy.sip.message import Message, parse
 
 
 class Telephone:
-    """One user agent at one address; numbers its branches, tags and Call-IDs."""
+    """A user agent at one address, with sequentially numbered branches, tags and Call-IDs."""
 
     def __init__(self, name: str, at: Address, user: str = "", domain: str = "example.com") -> None:
         self.name = name
@@ -25,7 +25,7 @@ class Telephone:
         self.received: list[Message] = []
         self.routes: list[str] = []
         self.peer = ""  # remote target
-        self.local = self.remote = ""  # From and To of the dialog, seen from here
+        self.local = self.remote = ""  # the dialog's local and remote From/To values
         self.call_id = ""
 
     def fresh(self) -> int:
@@ -33,13 +33,13 @@ class Telephone:
         return self.serial
 
     def emit(self, lines: list[str], body: str = "") -> bytes:
-        """Start line and headers to a datagram; a Content-Length line is added."""
+        """Build a datagram from start line and headers, adding Content-Length."""
         head = [*lines, f"Content-Length: {len(body)}", "", body]
         self.history.append("\r\n".join(head).encode())
         return self.history[-1]
 
     def request(self, method: str, uri: str, **options: str) -> bytes:
-        """A request outside a dialog, unless `to`, `call_id`, … say otherwise."""
+        """Build a request, out of dialog unless options such as `to` and `call_id` are given."""
         n = self.fresh()
         self.cseq = int(options.get("cseq", self.cseq + 1))
         call_id = options.get("call_id", f"{self.name}-{n}")
@@ -66,7 +66,7 @@ class Telephone:
         return sent
 
     def register(self, expires: str = "3600", contact: str = "", **options: str) -> bytes:
-        """REGISTER this telephone's contact; `contact` overrides the whole header value."""
+        """Build a REGISTER for this phone; `contact` overrides the whole Contact value."""
         value = contact or f"<{self.contact}>;expires={expires}"
         lines = "" if contact == "none" else f"Contact: {value}"
         if "headers" in options:
@@ -79,7 +79,7 @@ class Telephone:
         )
 
     def ack(self, response: Message) -> bytes:
-        """ACK a final response to our INVITE: hop by hop to a failure, in the dialog to a 2xx."""
+        """Build the ACK for a final response: hop-by-hop for a failure, in-dialog for a 2xx."""
         assert self.invite is not None
         if response.status >= 300:
             return self._in_transaction("ACK", response.header(TO) or b"")
@@ -88,7 +88,7 @@ class Telephone:
         return self.in_dialog("ACK", cseq=str(response.cseq))
 
     def cancel(self) -> bytes:
-        """CANCEL our last INVITE (§9.1)."""
+        """Build a CANCEL for the last INVITE sent (§9.1)."""
         return self._in_transaction("CANCEL")
 
     def _in_transaction(self, method: str, to: bytes = b"") -> bytes:
@@ -98,7 +98,7 @@ class Telephone:
         return self.history[-1]
 
     def enter_dialog(self, message: Message, *, caller: bool) -> None:
-        """Take the dialog's state from a 2xx (caller) or from our own 2xx's request (callee)."""
+        """Set the dialog state from a 2xx (caller) or from the answered request (callee)."""
         routes = [value.decode() for value in message.values(RECORD_ROUTE)]
         self.routes = routes[::-1] if caller else routes
         contact = parse_contacts(message.headers(CONTACT))[0]
@@ -109,7 +109,7 @@ class Telephone:
         self.remote = (message.header(theirs) or b"").decode()
 
     def in_dialog(self, method: str, **options: str) -> bytes:
-        """A request inside the dialog, along its route set."""
+        """Build an in-dialog request along the route set."""
         route = f"Route: {', '.join(self.routes)}" if self.routes else ""
         extra = options.pop("headers", "")
         options.setdefault("headers", "|".join(part for part in (route, extra) if part))
@@ -125,7 +125,7 @@ class Telephone:
         )
 
     def last(self, method: str) -> Message:
-        """The last request of a method that reached this telephone."""
+        """Return the last received request of a method."""
         for message in reversed(self.received):
             if message.is_request and message.method == method:
                 return message
@@ -140,7 +140,7 @@ class Telephone:
         contact: str = "",
         body: str = "",
     ) -> bytes:
-        """Answer the last request of a method."""
+        """Build a response to the last received request of a method."""
         request = self.last(method)
         to = (request.header(TO) or b"").decode()
         if ";tag=" not in to and status > 100:
@@ -165,7 +165,7 @@ class Telephone:
         return sent
 
     def final_response(self, tag: str = "") -> Message:
-        """The last final response to an INVITE of ours; with `tag`, the one with that To tag."""
+        """Return the last final response to an INVITE, optionally with the given To tag."""
         for message in reversed(self.received):
             if message.is_request or message.status < 200 or message.cseq_method != "INVITE":
                 continue
@@ -174,7 +174,7 @@ class Telephone:
         raise LookupError(f"{self.name} got no such final response")
 
     def sent_before(self, kind: str) -> bytes:
-        """The last datagram sent; with `kind`, the last such request (INVITE) or response (486)."""
+        """Return the last datagram sent, optionally of one `kind`, such as INVITE or 486."""
         for datagram in reversed(self.history):
             if not kind or datagram.startswith((f"{kind} ".encode(), f"SIP/2.0 {kind}".encode())):
                 return datagram

@@ -1,6 +1,6 @@
-"""A call goes by way of an application server, and comes back to us: twice here, and no loop.
+"""A call that spirals through an application server and back is not treated as a loop.
 
-So do its later requests, where that server stays in the way.
+This also applies to in-dialog requests if that server record-routes.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ ROUTE = "<sip:192.0.2.30:5060;lr>"
 
 
 async def by_way_of_the_server(request: Request) -> None:
-    """New calls go to the application server, and what it sends on to the phones."""
+    """Route new calls to the application server, and its requests to the phones."""
     if request.in_dialog:
         request.relay()
         return
@@ -33,17 +33,17 @@ async def by_way_of_the_server(request: Request) -> None:
 
 
 class ApplicationServer:
-    """A proxy by the book; it changes nothing but what it has to."""
+    """A minimal RFC 3261 proxy that changes only what it must."""
 
     def __init__(self, stays: bool) -> None:
         self.stays = stays
         self.passed = 0
 
     def pass_on(self, data: bytes) -> bytes:
-        """What it sends back to us."""
+        """Return the message that the application server forwards back to the proxy."""
         first, *lines = data.decode().split("\r\n")
         if first.startswith("SIP/2.0"):
-            return "\r\n".join([first, *lines[1:]]).encode()  # its Via is on top
+            return "\r\n".join([first, *lines[1:]]).encode()  # remove its own top Via
         self.passed += 1
         lines = [line.replace(f"Route: {ROUTE}, ", "Route: ") for line in lines]
         first = first.replace("@192.0.2.30", "@example.com")
@@ -54,7 +54,7 @@ class ApplicationServer:
 
 
 class Stage:
-    """Everybody, with the datagrams on their way."""
+    """The proxy, the application server and two phones."""
 
     def __init__(self, folder: Path, stays: bool, tracked: bool) -> None:
         dialogs = DialogSettings(enabled=True, capacity=100) if tracked else None
@@ -67,7 +67,7 @@ class Stage:
         self.world.core.policy = by_way_of_the_server
 
     def send(self, phone: Telephone, data: bytes) -> list[str]:
-        """What reaches the phones because of this, in words."""
+        """Deliver a datagram and return a summary of each message that reaches a phone."""
         seen, waiting = [], [(data, phone.at)]
         while waiting:
             for sent in self.world.deliver(*waiting.pop(0)):
@@ -87,7 +87,7 @@ async def registering(request: Request) -> None:
 
 @pytest.mark.parametrize("tracked", [False, True])
 @pytest.mark.parametrize("stays", [False, True])
-def test_a_call_and_its_reinvites(tmp_path, stays, tracked):
+def test_call_and_reinvites_spiral_through_application_server(tmp_path, stays, tracked):
     stage = Stage(tmp_path, stays, tracked)
     alice, bob = stage.alice, stage.bob
     assert stage.send(alice, alice.request("INVITE", "sip:bob@example.com")) == ["bob INVITE"]

@@ -1,8 +1,8 @@
-"""Hidden calls: whatever a side gets names this server alone, and everything still arrives.
+"""Topology hiding: each party sees only the server's address, and all messages arrive.
 
-Each case runs with what is hidden sealed in the messages, and with a record of the call; with the
-Call-ID of the caller, and with another; and as often with a worker that dies before each message,
-or another node that has the address from there on.
+Each case runs with the hidden state encrypted in the messages and with dialog tracking, with the
+original and with a replaced Call-ID, and also with a worker crash or a failover before each
+message.
 """
 
 from __future__ import annotations
@@ -36,18 +36,18 @@ HERE = b"192.0.2.100"
 
 
 class Call:
-    """Telephones that follow the Contact of the other side, and look at all they get."""
+    """Phones that follow their peer's Contact and check every message that they receive."""
 
     def __init__(self, folder, options: str, *before: str) -> None:  # type: ignore[no-untyped-def]
         self.flow = Flow(folder)
-        self.before = before  # each message: commands
+        self.before = before  # commands to run before each message
         self.seen: dict[str, int] = {}
         self.run(f"world {options}")
         for number, name in enumerate(("alice", "bob", "carol"), 1):
             self.run(f"registered {name} 192.0.2.{number}:5060")
 
     def run(self, *commands: str) -> list[str]:
-        """The lines that they print; who is called or answered goes by the Contact it gets."""
+        """Run commands and return the messages that they produce, except 100 Trying."""
         lines = []
         for command in commands:
             if command.split()[0] not in ("world", "registered"):
@@ -58,25 +58,25 @@ class Call:
         return [line for line in lines if " <- " in line and " 100 Trying" not in line]
 
     def look(self, phone: Telephone) -> None:
-        """What a telephone has got since."""
+        """Check a phone's new messages and update its remote target."""
         for message in phone.received[self.seen.get(phone.name, 0) :]:
             check(phone, message)
             contact = message.header(CONTACT)
             if contact and message.to_tag and message.status < 300 and message.method != "REGISTER":
-                mover = self.flow.phones[phone.name.rstrip("2")]  # bob2 is where bob has gone
+                mover = self.flow.phones[phone.name.rstrip("2")]  # bob2 is Bob's new address
                 mover.peer = contact_uri(contact).decode()
         self.seen[phone.name] = len(phone.received)
 
     def peer(self, name: str) -> str:
-        """The Contact of who a telephone talks to, as it knows it."""
+        """Return a phone's remote target."""
         return self.flow.phones[name].peer
 
     def tag(self, name: str) -> str:
-        """The tag of who has answered a telephone last, as it knows it."""
+        """Return the To tag of the last message that a phone received."""
         return self.flow.phones[name].received[-1].to_tag.decode()
 
     def expect(self, *steps: tuple[str, str]) -> None:
-        """Commands, and how the line begins that each prints; empty: none."""
+        """Run each command and assert how its last output line starts ("" for no output)."""
         for command, begins in steps:
             lines = self.run(command)
             assert [line[: len(begins)] for line in lines[-1:]] == [begins][: len(lines)], command
@@ -88,18 +88,18 @@ class Call:
 
 
 def tag_in(party: str) -> bytes:
-    """The tag in From or To."""
+    """Return the tag of a From or To value."""
     return party.partition(";tag=")[2].encode()
 
 
 def named_by(phone: Telephone, own: str, other: str) -> str:
-    """A telephone's call in a Replaces for who has `own` there."""
+    """Build a Replaces value for a phone's call, with the tag of `own` as the to-tag."""
     tags = tag_in(own), tag_in(other)
     return f"{phone.call_id};to-tag={tags[0].decode()};from-tag={tags[1].decode()}"
 
 
 def check(phone: Telephone, message: Message) -> None:
-    """A telephone sees our address, and its own."""
+    """Assert that a message reveals no address except the server's and the phone's own."""
     if message.method == "REGISTER":
         return
     assert len(message.values(VIA)) == 1
@@ -127,8 +127,8 @@ def call(request, tmp_path):  # type: ignore[no-untyped-def]
     return Call(tmp_path, *request.param)
 
 
-def test_both_sides_change_the_call(call: Call) -> None:
-    """Re-INVITE and UPDATE from either, each with a new Contact; a refused one moves nobody."""
+def test_target_refresh_works_from_both_parties(call: Call) -> None:
+    """Each party sends re-INVITE and UPDATE with a new Contact; a rejected one changes nothing."""
     call.set_up()
     call.run("phone alice2 192.0.2.1:5071 user=alice", "phone bob2 192.0.2.2:5072 user=bob")
     bob, alice2 = "sip:bob@192.0.2.2:5060", "sip:alice@192.0.2.1:5071;ob"
@@ -149,8 +149,10 @@ def test_both_sides_change_the_call(call: Call) -> None:
 
 
 @pytest.mark.parametrize("before", [(), ("forget",)])
-def test_a_refused_offer_moves_nobody(before: tuple[str, ...], tmp_path: Path) -> None:
-    """Nor does a request that makes none."""
+def test_rejected_reinvite_does_not_change_remote_target(
+    before: tuple[str, ...], tmp_path: Path
+) -> None:
+    """A request that is not a target refresh does not change it either."""
     call = Call(tmp_path, "policy=hides dialogs=99", *before)
     call.set_up()
     call.expect(
@@ -166,8 +168,8 @@ def test_a_refused_offer_moves_nobody(before: tuple[str, ...], tmp_path: Path) -
 
 
 @pytest.mark.parametrize("dialogs", ["", " dialogs=99"])
-def test_lost_parameters(tmp_path: Path, dialogs: str) -> None:
-    """Both telephones drop what stands behind the host of a Contact."""
+def test_routing_works_if_phones_drop_contact_parameters(tmp_path: Path, dialogs: str) -> None:
+    """Both phones drop everything after the host of a Contact."""
     call = Call(tmp_path, f"policy=hides_by_users{dialogs}", "forget")
     call.run("invite alice bob", "reply bob 180", "reply bob 200")
     for command, begins in (
@@ -183,8 +185,8 @@ def test_lost_parameters(tmp_path: Path, dialogs: str) -> None:
     assert call.peer("alice").startswith("sip:bob.")
 
 
-def test_early_requests(call: Call) -> None:
-    """PRACK and UPDATE, before anybody has answered, go to the phone whose 183 they are for."""
+def test_early_dialog_requests_reach_the_right_branch(call: Call) -> None:
+    """PRACK and UPDATE before the 2xx go to the phone that sent the provisional response."""
     call.run("registered desk 192.0.2.5:5060 user=bob")
     call.run("invite alice bob", 'reply desk 180 headers="Require: 100rel|RSeq: 7"')
     early, known = call.peer("alice"), {"desk": call.tag("alice")}
@@ -209,8 +211,8 @@ def test_early_requests(call: Call) -> None:
         assert phone.last("PRACK").named(b"RAck") == [b"1 %d INVITE" % number]
 
 
-def test_callee_goes_first(call: Call) -> None:
-    """A callee's re-INVITE is cancelled; another is refused by the server itself; it hangs up."""
+def test_in_dialog_requests_from_callee_are_routed(call: Call) -> None:
+    """The callee cancels a re-INVITE, gets a local rejection, sends REFER and hangs up."""
     call.set_up()
     call.expect(
         ("dialog bob INVITE", "alice <- INVITE"),
@@ -228,7 +230,7 @@ def test_callee_goes_first(call: Call) -> None:
 
 
 def give_carol_to_alice(call: Call, header: str = "Replaces") -> None:
-    """Bob has talked to both, and names carol as he knows her."""
+    """Send Alice's INVITE that names Bob's dialog with Carol, and check its translation."""
     bob, carol = call.flow.phones["bob"], call.flow.phones["carol"]
     replaces = named_by(bob, bob.remote, bob.local)
     invite = f'request alice INVITE "{bob.peer}" headers="{header}: {replaces}"'
@@ -238,14 +240,14 @@ def give_carol_to_alice(call: Call, header: str = "Replaces") -> None:
     call.expect(("reply carol 200", "alice <- 200"), ("ack alice", "carol <- ACK"))
 
 
-def test_transfer_with_consultation(call: Call) -> None:
+def test_attended_transfer_translates_replaces(call: Call) -> None:
     call.set_up()
     call.set_up("bob", "carol")
     give_carol_to_alice(call)
 
 
 @pytest.mark.parametrize("header", ["Join", "Target-Dialog"])
-def test_transfer_to_who_has_called_meanwhile(tmp_path: Path, header: str) -> None:
+def test_join_and_target_dialog_are_translated_for_caller(tmp_path: Path, header: str) -> None:
     call = Call(tmp_path, "policy=hides dialogs=99")
     call.set_up()
     call.set_up("carol", "bob")
@@ -253,8 +255,8 @@ def test_transfer_to_who_has_called_meanwhile(tmp_path: Path, header: str) -> No
 
 
 @pytest.mark.parametrize("tag", ["carol", "bob"])
-def test_the_second_call_under_one_name_is_replaced(tmp_path: Path, tag: str) -> None:
-    """The first one has come back to us, and has the record that its name leads to."""
+def test_replaces_finds_second_dialog_with_same_call_id(tmp_path: Path, tag: str) -> None:
+    """The first call has spiralled back and owns the record for that Call-ID and tag."""
     call = Call(tmp_path, "policy=hides dialogs=99")
     names = 'call_id=x from="<sip:alice@example.com>;tag=a"'
     call.run(f"invite alice bob {names}", "reply bob 200", "ack alice")
@@ -262,7 +264,7 @@ def test_the_second_call_under_one_name_is_replaced(tmp_path: Path, tag: str) ->
     give_carol_to_alice(call)
 
 
-def test_who_names_a_call_wrongly_reaches_nobody_in_it(tmp_path: Path) -> None:
+def test_replaces_with_wrong_tag_reaches_no_party(tmp_path: Path) -> None:
     call = Call(tmp_path, "policy=hides dialogs=99")
     call.set_up()
     replaces = 'headers="Replaces: alice-2;to-tag=alice2;from-tag=nobody"'
@@ -270,7 +272,7 @@ def test_who_names_a_call_wrongly_reaches_nobody_in_it(tmp_path: Path) -> None:
     assert not any(each.is_request for each in call.flow.phones["alice"].received)
 
 
-def test_who_replaces_a_callee_does_not_count_for_him(tmp_path: Path) -> None:
+def test_replacing_invite_does_not_advance_old_leg_cseq(tmp_path: Path) -> None:
     call = Call(tmp_path, "policy=stands_between dialogs=99")
     call.set_up("carol", "bob")
     give_carol_to_alice(call)
@@ -280,8 +282,8 @@ def test_who_replaces_a_callee_does_not_count_for_him(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("replaced", ["bob", "alice"])
 @pytest.mark.parametrize("policy", ["hides_all", "stands_between"])
-def test_a_colleague_takes_over(replaced: str, policy: str, tmp_path: Path) -> None:
-    """Carol has read of the call in a lamp, and names it to one of its sides."""
+def test_replaces_from_blf_state_is_translated(replaced: str, policy: str, tmp_path: Path) -> None:
+    """Carol knows the call from a BLF notification and sends Replaces to one of its parties."""
     call = Call(tmp_path, f"policy={policy} dialogs=99")
     call.set_up()
     tags = {"alice": "alice2", "bob": "bob"}
@@ -295,11 +297,11 @@ def test_a_colleague_takes_over(replaced: str, policy: str, tmp_path: Path) -> N
 
 
 @pytest.mark.parametrize("options", POLICIES)
-def test_cancel_after_a_death(options: str, tmp_path: Path) -> None:
-    """The worker that takes over has no INVITE, and does not show the caller all the same."""
+def test_cancel_after_worker_crash_stays_hidden(options: str, tmp_path: Path) -> None:
+    """The new worker has no INVITE transaction, but still hides the caller."""
     call = Call(tmp_path, options)
     call.run("invite alice bob cseq=70", "reply bob 180", "forget")
-    call.flow.world.worker.features[TopologyHiding].used_by_policy = True  # as its policy says
+    call.flow.world.worker.features[TopologyHiding].used_by_policy = True  # as its policy would set
     call.expect(
         ("cancel alice", "bob <- CANCEL"),
         ("reply bob 200 CANCEL", "alice <- 200"),
@@ -314,8 +316,8 @@ def test_cancel_after_a_death(options: str, tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("policy", ["hides", "hides_all", "stands_between"])
-def test_the_server_hangs_up(policy: str, tmp_path: Path) -> None:
-    """An operator ends a hidden call: each side gets a BYE with the names that it knows."""
+def test_server_bye_uses_dialog_ids_of_each_party(policy: str, tmp_path: Path) -> None:
+    """An operator ends the call, and each party's BYE has the Call-ID and tags that it knows."""
     call = Call(tmp_path, f"policy={policy} dialogs=99")
     call.set_up()
     call.run("end alice-2", "sweep")
@@ -325,8 +327,8 @@ def test_the_server_hangs_up(policy: str, tmp_path: Path) -> None:
         assert [bye.to_tag, bye.from_tag] == [tag_in(phone.local), tag_in(phone.remote)]
 
 
-def test_the_server_asks_whether_a_side_is_there(tmp_path: Path) -> None:
-    """Its re-INVITEs show no more than those of the sides."""
+def test_server_pings_do_not_reveal_topology(tmp_path: Path) -> None:
+    """The server's own in-dialog requests reveal no more than forwarded ones."""
     call = Call(tmp_path, "policy=hides_watched dialogs=99")
     call.set_up()
     call.run("wait 400", "sweep")
@@ -334,8 +336,8 @@ def test_the_server_asks_whether_a_side_is_there(tmp_path: Path) -> None:
         assert call.flow.phones[name].last("OPTIONS").has(CONTACT)
 
 
-def test_one_offer_at_a_time(tmp_path: Path) -> None:
-    """The server itself refuses an INVITE while another one has no answer."""
+def test_overlapping_reinvite_is_rejected_locally(tmp_path: Path) -> None:
+    """The server rejects an INVITE with 500 or 491 while another one is pending."""
     call = Call(tmp_path, "policy=stands_between dialogs=99")
     call.set_up()
     call.flow.world.worker.trying_after = 3.0
@@ -354,7 +356,7 @@ SDP = 'body="v=0" headers="Content-Type: application/sdp|'
 
 
 def sessions(call: Call, alice: str, bob: str) -> list[list[bytes]]:
-    """What each side hears of its session when it asks, and answers, like that."""
+    """Set up a call with these headers; return the Session-Expires that each party gets."""
     call.run(
         f'invite alice bob {SDP}{alice}"',
         f'reply bob 200 {SDP}{bob}"',
@@ -365,8 +367,8 @@ def sessions(call: Call, alice: str, bob: str) -> list[list[bytes]]:
     return [message.headers(SESSION_EXPIRES) for message in heard]
 
 
-def test_each_side_has_a_session_of_its_own(tmp_path: Path) -> None:
-    """One leaves the refreshes to us, and knows UPDATE; the other one knows re-INVITEs alone."""
+def test_each_leg_has_its_own_session_timer(tmp_path: Path) -> None:
+    """Both parties let the server refresh; one supports UPDATE, the other only re-INVITE."""
     call = Call(tmp_path, "policy=stands_between dialogs=99")
     told = sessions(
         call,
@@ -382,7 +384,7 @@ def test_each_side_has_a_session_of_its_own(tmp_path: Path) -> None:
     asked = call.flow.phones["bob"].last("INVITE")
     assert asked.headers(SESSION_EXPIRES) == [b"600;refresher=uac"]
     assert asked.body == b"v=0"
-    call.run("reply bob 491", "wait 6")  # he has changed something himself
+    call.run("reply bob 491", "wait 6")  # glare with Bob's own re-INVITE
     call.expect(("sweep", "bob <- INVITE"))
     call.expect(("reply bob 200", "bob <- ACK"), ("wait 290", ""), ("sweep", ""))
     call.run("wait 5", "sweep", "reply bob 200", "wait 299", "sweep")
@@ -392,8 +394,8 @@ def test_each_side_has_a_session_of_its_own(tmp_path: Path) -> None:
     assert call.run("reply alice 481 UPDATE")[0].startswith("bob <- BYE")
 
 
-def test_who_refreshes_its_session_is_answered_by_us(tmp_path: Path) -> None:
-    """The other side has no timer, and is asked nothing. Who does not come any more has gone."""
+def test_session_refresh_is_handled_locally(tmp_path: Path) -> None:
+    """The other leg has no timer and gets no request. A missed refresh ends the call."""
     call = Call(tmp_path, "policy=stands_between dialogs=99")
     assert sessions(call, f"{SESSION}600", "") == [[], [b"600;refresher=uac"]]
     assert call.flow.phones["alice"].final_response().headers(REQUIRE) == [b"timer"]
@@ -407,14 +409,15 @@ def test_who_refreshes_its_session_is_answered_by_us(tmp_path: Path) -> None:
     call.expect(("dialog alice INVITE", "bob <- INVITE"), ("reply bob 200", "alice <- 200"))
     ((key, payload),) = call.flow.world.dialog_table.scan(0, 9)[0]
     assert not decode(key, payload).flags & TIMED
-    call.expect(("ack alice", "bob <- ACK"), ("wait 900", ""), ("sweep", ""))  # without a timer
+    # no session timer now
+    call.expect(("ack alice", "bob <- ACK"), ("wait 900", ""), ("sweep", ""))
     call.run(f'dialog alice UPDATE headers="{SESSION}600;refresher=uac"')
     call.expect(("wait 569", ""), ("sweep", "alice <- BYE"))
 
 
 @pytest.mark.parametrize("policy", ["stands_between", "stands_before_bob"])
-def test_too_short_a_session_is_refused(policy: str, tmp_path: Path) -> None:
-    """Also where the policy says nothing more within the call."""
+def test_too_short_session_interval_gets_422(policy: str, tmp_path: Path) -> None:
+    """This also applies if the policy does not enable B2BUA mode again within the dialog."""
     call = Call(tmp_path, f"policy={policy} dialogs=99")
     call.expect((f'invite alice bob headers="{SESSION}30"', "alice <- 422"))
     assert call.flow.phones["alice"].final_response().headers(MIN_SE) == [b"90"]
@@ -424,8 +427,8 @@ def test_too_short_a_session_is_refused(policy: str, tmp_path: Path) -> None:
         call.expect((f'dialog bob {method} headers="{SESSION}89"', "bob <- 422"))
 
 
-def test_who_is_called_counts_from_one_and_hears_of_our_timer(tmp_path: Path) -> None:
-    """What the caller has said of both is for us."""
+def test_callee_leg_starts_at_cseq_1_and_offers_timer(tmp_path: Path) -> None:
+    """The caller's CSeq and session timer apply only to the caller's leg."""
     call = Call(tmp_path, "policy=stands_between dialogs=99")
     call.run('invite alice bob headers="Supported: 100rel, Timer, replaces|Session-Expires: 900"')
     invite = call.flow.phones["bob"].last("INVITE")
@@ -433,8 +436,8 @@ def test_who_is_called_counts_from_one_and_hears_of_our_timer(tmp_path: Path) ->
 
 
 @pytest.mark.parametrize("policy", ["hides_all", "stands_between"])
-def test_a_call_comes_back_to_us(policy: str, tmp_path: Path) -> None:
-    """Bob's server sends it on for carol, under the names that it knows, which are ours already."""
+def test_spiralled_call_is_hidden_twice(policy: str, tmp_path: Path) -> None:
+    """Bob's proxy forwards the call to Carol with the already replaced Call-ID and From."""
     call = Call(tmp_path, f"policy={policy} dialogs=99")
     call.run("invite alice bob")
     came = call.flow.phones["bob"].last("INVITE")
@@ -456,8 +459,8 @@ def test_a_call_comes_back_to_us(policy: str, tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("before", [(), ("forget",), ("shared", "elsewhere")])
-def test_each_side_has_numbers_of_its_own(before: tuple[str, ...], tmp_path: Path) -> None:
-    """Whatever somebody has counted before, the other side sees 1, 2, 3."""
+def test_each_leg_has_its_own_cseq_space(before: tuple[str, ...], tmp_path: Path) -> None:
+    """Whatever CSeq one party uses, the other sees 1, 2, 3."""
     call = Call(tmp_path, "policy=stands_between dialogs=99", *before)
     phones = call.flow.phones
     call.run("invite alice bob cseq=4711", "reply bob 200", "ack alice")
@@ -469,8 +472,8 @@ def test_each_side_has_numbers_of_its_own(before: tuple[str, ...], tmp_path: Pat
     assert [one.cseq for one in phones["alice"].received if one.is_request] == [1, 2, 3]
 
 
-def test_nobody_hears_of_the_timers_of_the_other_side(tmp_path: Path) -> None:
-    """What else the sides can, or want, goes on."""
+def test_session_timer_headers_are_not_forwarded(tmp_path: Path) -> None:
+    """Other option tags in Supported and Require are forwarded."""
     call = Call(tmp_path, "policy=stands_between dialogs=99")
     call.run('invite alice bob headers="Supported: 100rel, timer, path"')
     call.run('reply bob 200 headers="Require: timer, 100rel|Session-Expires: 600;refresher=uas"')

@@ -1,4 +1,4 @@
-"""Transfers in calls whose callee knows another Call-ID, and neither side the other."""
+"""Transfers with topology hiding or in B2BUA mode, where the legs' Call-IDs differ."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import pytest
 from proxy.sip.header_ids import CONTACT
 from tests.scenarios.flow import Flow
 
-POLICIES = {  # and who knows another Call-ID than the caller's
+POLICIES = {  # policy -> the phones that see a replaced Call-ID
     "hides_and_transfers": {"bob", "carol"},
     "stands_and_transfers": {"bob", "carol"},
     "stands_before_bob": {"bob"},
@@ -42,14 +42,14 @@ def policy(request: pytest.FixtureRequest) -> str:
 
 
 def expect(flow: Flow, *steps: tuple[str, str]) -> None:
-    """Run each line, and find what has to come of it."""
+    """Run each command and assert that its output contains the expected text."""
     for line, wanted in steps:
         printed = flow.run([line, "wait 0"])
         assert any(wanted in each for each in printed), (line, printed)
 
 
 def numbers_rise(flow: Flow) -> None:
-    """Each phone gets what it may not refuse for its numbers or tags (RFC 3261 §12.2.2)."""
+    """Assert that each phone saw rising CSeqs and consistent tags (RFC 3261 §12.2.2)."""
     for phone in flow.phones.values():
         last: dict[bytes, int] = {}
         for message in phone.received:
@@ -62,13 +62,13 @@ def numbers_rise(flow: Flow) -> None:
 
 
 def known(flow: Flow, name: str) -> set[str]:
-    """The Call-IDs that a phone has seen, but for its registration."""
+    """Return the Call-IDs that a phone has seen, except that of its registration."""
     seen = {message.call_id.decode() for message in flow.phones[name].received}
     return {call_id for call_id in seen if not call_id.startswith("reg-")}
 
 
-def test_blind(tmp_path: Path, policy: str) -> None:
-    """Nobody hears of another Call-ID than his own."""
+def test_blind_transfer_keeps_call_ids_separate(tmp_path: Path, policy: str) -> None:
+    """Each party sees only the Call-ID of its own leg."""
     flow = Flow(tmp_path)
     flow.run([f"world policy={policy} dialogs=100", *SET_UP])
     refer = 'dialog bob REFER cseq=70000 headers="Refer-To: <sip:carol@example.com>"'
@@ -84,7 +84,7 @@ def test_blind(tmp_path: Path, policy: str) -> None:
         assert len({each.header(CONTACT) for each in asked}) == 1, "that of her own call"
 
 
-def test_who_moves_in_his_answer_gets_the_ack_with_the_number_that_he_knows(tmp_path: Path) -> None:
+def test_ack_to_new_contact_has_cseq_of_that_leg(tmp_path: Path) -> None:
     flow = Flow(tmp_path)
     flow.run(["world policy=stands_and_transfers dialogs=100", *SET_UP[:3]])
     flow.run([f"{SET_UP[3]} cseq=70", *SET_UP[4:]])
@@ -95,8 +95,8 @@ def test_who_moves_in_his_answer_gets_the_ack_with_the_number_that_he_knows(tmp_
     assert flow.phones["bob"].last("ACK").cseq == flow.phones["bob"].last("INVITE").cseq
 
 
-def test_after_a_consultation(tmp_path: Path, policy: str) -> None:
-    """Bob, who was called in both calls, names the first one as he knows it."""
+def test_attended_transfer_keeps_call_ids_separate(tmp_path: Path, policy: str) -> None:
+    """The callee of both calls identifies the first call by the IDs of its own leg."""
     flow = Flow(tmp_path)
     flow.run([f"world policy={policy} dialogs=100", *SET_UP])
     named = flow.phones["bob"].call_id
@@ -111,7 +111,7 @@ def test_after_a_consultation(tmp_path: Path, policy: str) -> None:
         (refer, "carrier <- INVITE"),
         (f"reply carrier 200 {offer}", "carol <- INVITE"),
         (f"reply carol 200 {answer}", "carrier <- ACK"),
-        ("again carrier 200", "carrier <- ACK"),  # it was lost
+        ("again carrier 200", "carrier <- ACK"),  # the first ACK was lost
         *JOINED,
     )
     numbers_rise(flow)
@@ -119,8 +119,8 @@ def test_after_a_consultation(tmp_path: Path, policy: str) -> None:
     assert known(flow, "carol") == {"y"}
 
 
-def test_who_was_asked_is_on_hold_if_nobody_comes(tmp_path: Path) -> None:
-    """Until whoever has asked him talks to him again."""
+def test_target_stays_on_hold_if_attended_transfer_fails(tmp_path: Path) -> None:
+    """The transfer target stays on hold until the transferor resumes that call."""
     flow = Flow(tmp_path)
     flow.run(["world policy=hides_and_transfers dialogs=100", *SET_UP])
     named = flow.phones["bob"].call_id
@@ -138,8 +138,8 @@ def test_who_was_asked_is_on_hold_if_nobody_comes(tmp_path: Path) -> None:
     assert b"a=inactive" in flow.phones["carrier"].last("ACK").body
 
 
-def test_both_keep_their_sessions(tmp_path: Path) -> None:
-    """Who is joined gets the refreshes that each was promised before."""
+def test_bridged_legs_keep_their_session_timers(tmp_path: Path) -> None:
+    """After bridging, each party still gets the refreshes that it negotiated."""
     flow = Flow(tmp_path)
     timer = "Allow: INVITE, UPDATE|Supported: timer|Session-Expires"
     flow.run(["world policy=stands_and_transfers dialogs=100", *SET_UP[:3]])
@@ -160,7 +160,7 @@ def test_both_keep_their_sessions(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("kind", ["hides", "stands"])
-def test_a_media_server_does_not_see_who_waits(tmp_path: Path, kind: str) -> None:
+def test_media_server_does_not_see_transferee_address(tmp_path: Path, kind: str) -> None:
     flow = Flow(tmp_path)
     flow.run(
         [f"world policy={kind}_and_plays_music dialogs=100", "phone moh 192.0.2.9:5060", *SET_UP]
@@ -175,10 +175,10 @@ def test_a_media_server_does_not_see_who_waits(tmp_path: Path, kind: str) -> Non
 
 @pytest.mark.parametrize("death", [[], ["forget"]])
 @pytest.mark.parametrize(("asker", "other"), [("carrier", "carol"), ("carol", "carrier")])
-def test_what_one_joined_side_asks_refreshes_both_sessions(
+def test_reinvite_refreshes_sessions_of_both_bridged_legs(
     tmp_path: Path, asker: str, other: str, death: list[str]
 ) -> None:
-    """RFC 4028 §7.4: who has answered a re-INVITE counts his time from there."""
+    """A party that answers a re-INVITE restarts its session timer (RFC 4028 §7.4)."""
     flow = Flow(tmp_path)
     asks, answers = (
         f"Supported: timer|Session-Expires: 600;refresher={who}" for who in ("uac", "uas")
@@ -201,10 +201,10 @@ def test_what_one_joined_side_asks_refreshes_both_sessions(
 @pytest.mark.parametrize(
     ("called", "asker", "other"), [("carol", "carrier", "carol"), ("bob", "carol", "carrier")]
 )
-def test_a_session_is_refreshed_from_a_call_that_has_none(
+def test_reinvite_from_leg_without_timer_refreshes_other_leg(
     tmp_path: Path, called: str, asker: str, other: str, death: list[str]
 ) -> None:
-    """Who asks hears nothing of it: nobody would refresh a session of his."""
+    """The sender sees no session timer headers, because its own leg has no refresher."""
     flow = Flow(tmp_path)
     asks = "Supported: timer|Session-Expires: 600;refresher=uac"
     plain = 'body=o headers="Content-Type: application/sdp"'
@@ -231,10 +231,10 @@ def test_a_session_is_refreshed_from_a_call_that_has_none(
         ("uas", "Subject: it is left to us", 300, "UPDATE"),
     ],
 )
-def test_the_session_of_who_is_moved_counts_from_there(
+def test_transfer_reinvite_restarts_transferee_session_timer(
     tmp_path: Path, refresher: str, said: str, seconds: int, then: str
 ) -> None:
-    """Any re-INVITE is a refresh, and one without a word of it ends the timer (RFC 4028 §7)."""
+    """Any re-INVITE is a refresh, and one without Session-Expires ends the timer (RFC 4028 §7)."""
     flow = Flow(tmp_path)
     asks = f"Allow: UPDATE|Supported: timer|Session-Expires: 600;refresher={refresher}"
     flow.run(["world policy=stands_and_transfers dialogs=100", *SET_UP[:3]])
@@ -249,7 +249,7 @@ def test_the_session_of_who_is_moved_counts_from_there(
     assert heard == then.split()
 
 
-def test_a_callee_who_is_to_be_moved_is_refreshed_as_well(tmp_path: Path) -> None:
+def test_transferee_that_was_callee_is_also_refreshed(tmp_path: Path) -> None:
     flow = Flow(tmp_path)
     timer = "Allow: UPDATE|Supported: timer|Session-Expires: 120;refresher=uac"
     flow.run(["world policy=stands_and_transfers dialogs=100", *SET_UP[:3]])
@@ -260,7 +260,7 @@ def test_a_callee_who_is_to_be_moved_is_refreshed_as_well(tmp_path: Path) -> Non
     expect(flow, ("sweep", "carrier <- UPDATE"))
 
 
-def test_a_refresh_that_has_crossed_the_callers_comes_again_soon(tmp_path: Path) -> None:
+def test_refresh_is_retried_soon_after_491(tmp_path: Path) -> None:
     flow = Flow(tmp_path)
     timer = "Allow: UPDATE|Supported: timer|Session-Expires: 120;refresher=uas"
     flow.run(["world policy=stands_and_transfers dialogs=100", *SET_UP[:3]])
@@ -271,8 +271,8 @@ def test_a_refresh_that_has_crossed_the_callers_comes_again_soon(tmp_path: Path)
         flow.run(["reply carrier 491 UPDATE"])
 
 
-def test_a_session_is_refreshed_while_the_new_party_rings(tmp_path: Path) -> None:
-    """That of who is to be moved; who transfers may be gone."""
+def test_session_is_refreshed_while_transfer_target_rings(tmp_path: Path) -> None:
+    """The transferee's session is refreshed even if the transferor has hung up."""
     flow = Flow(tmp_path)
     timer = "Allow: UPDATE|Supported: timer|Session-Expires: 120;refresher="
     flow.run(["world policy=stands_and_transfers dialogs=100", *SET_UP[:3]])
@@ -288,8 +288,8 @@ def test_a_session_is_refreshed_while_the_new_party_rings(tmp_path: Path) -> Non
 
 
 @pytest.mark.parametrize("policy", ["hides_and_transfers", "stands_and_transfers"])
-def test_another_phone_than_who_transfers_has_consulted(tmp_path: Path, policy: str) -> None:
-    """The server cannot join that call: the new party is told to replace it, by its own names."""
+def test_replaces_for_third_party_dialog_is_forwarded(tmp_path: Path, policy: str) -> None:
+    """The server cannot bridge that call, so the target gets Replaces with its own dialog IDs."""
     flow = Flow(tmp_path)
     flow.run([f"world policy={policy} dialogs=100", *SET_UP, "registered dave 192.0.2.4:5060"])
     flow.run(["invite dave carol call_id=y", "reply carol 200", "ack dave"])
@@ -303,8 +303,8 @@ def test_another_phone_than_who_transfers_has_consulted(tmp_path: Path, policy: 
 
 
 @pytest.mark.parametrize("times", [1, 2])
-def test_to_a_contact_that_is_hidden_in_itself(tmp_path: Path, times: int) -> None:
-    """As calls without a record show it. Hidden twice it leads here again, as for any request."""
+def test_transfer_to_encrypted_contact_is_resolved(tmp_path: Path, times: int) -> None:
+    """The Contact comes from stateless topology hiding. If hidden twice, it spirals as usual."""
     (tmp_path / "before").mkdir()
     before, contact = Flow(tmp_path / "before"), "sip:carol@192.0.2.3:5060"
     before.run(["world policy=hides", *SET_UP[:3]])
@@ -321,8 +321,8 @@ def test_to_a_contact_that_is_hidden_in_itself(tmp_path: Path, times: int) -> No
 
 
 @pytest.mark.parametrize("death", [[], ["forget"]])
-def test_the_answer_to_an_update_of_ours_counts(tmp_path: Path, death: list[str]) -> None:
-    """With a shorter session, and another Contact."""
+def test_response_to_refresh_updates_interval_and_target(tmp_path: Path, death: list[str]) -> None:
+    """The response to the server's UPDATE has a shorter interval and a new Contact."""
     flow = Flow(tmp_path)
     timer = "Allow: UPDATE|Supported: timer|Session-Expires: 600;refresher=uas"
     flow.run(["world policy=stands_and_transfers dialogs=100", *SET_UP[:3]])
@@ -334,7 +334,7 @@ def test_the_answer_to_an_update_of_ours_counts(tmp_path: Path, death: list[str]
 
 
 def ringing(folder: Path, method: str, policy: str = "stands_and_transfers") -> Flow:
-    """Bob, who leaves the refreshes to us, has transferred; in ten seconds one is due."""
+    """Return a scenario in which Bob's transfer is ringing and his refresh is due in 10 s."""
     flow = Flow(folder)
     lines = f"Content-Type: application/sdp|Allow: {method}|Session-Expires: 120;refresher=uac"
     flow.run([f"world policy={policy} dialogs=100", "phone moh 192.0.2.9:5060", *SET_UP[:3]])
@@ -346,10 +346,10 @@ def ringing(folder: Path, method: str, policy: str = "stands_and_transfers") -> 
 
 
 @pytest.mark.parametrize(("method", "body"), [("UPDATE", b""), ("INVITE", b"carrier")])
-def test_who_transfers_and_stays_is_refreshed_while_it_rings(
+def test_transferor_is_refreshed_while_target_rings(
     tmp_path: Path, method: str, body: bytes
 ) -> None:
-    """He gets his call back if nobody answers."""
+    """The transferor gets the call back if the target does not answer."""
     flow = ringing(tmp_path, method)
     for seconds in (10, 60):
         (refresh,) = flow.run([f"wait {seconds}", "sweep"])[1:]
@@ -360,8 +360,8 @@ def test_who_transfers_and_stays_is_refreshed_while_it_rings(
 
 
 @pytest.mark.parametrize("steps", range(3))
-def test_who_transfers_and_knows_the_call_no_more_has_left(tmp_path: Path, steps: int) -> None:
-    """The others talk all the same."""
+def test_transferor_481_to_refresh_counts_as_hangup(tmp_path: Path, steps: int) -> None:
+    """The transferee and the transfer target are still connected."""
     flow = ringing(tmp_path, "UPDATE")
     flow.run(["wait 10"])
     expect(flow, ("sweep", "bob <- UPDATE"), *MOVED[:steps])
@@ -369,7 +369,7 @@ def test_who_transfers_and_knows_the_call_no_more_has_left(tmp_path: Path, steps
     expect(flow, *MOVED[steps:], *JOINED)
 
 
-def test_no_refresh_takes_who_transfers_off_hold(tmp_path: Path) -> None:
+def test_refresh_keeps_transferor_on_hold(tmp_path: Path) -> None:
     flow = ringing(tmp_path, "INVITE", "stands_and_plays_music")
     said = 'headers="Content-Type: application/sdp" body="m=audio 4000 RTP/AVP 0"'
     flow.run([f"reply moh 200 {said}", "wait 0", f"reply carrier 200 {said}", "wait 1"])

@@ -1,4 +1,4 @@
-"""Where the sides know a request by different numbers, headers name it as their reader knows it."""
+"""Headers that refer to a CSeq are translated when the legs number requests differently."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ TRANSFERRED = (
     "wait 0",
     *(line for command, _ in MOVED for line in (command, "wait 0")),
 )
-CALLS = {  # the policy, what happens first, and who talks to the carrier then
+CALLS = {  # policy, preceding commands, and the carrier's peer afterwards
     "pinged": ("watched", PINGED, "bob"),
     "between": ("stands_between", (), "bob"),
     "joined": ("transfers_for_bob", TRANSFERRED, "carol"),
@@ -27,8 +27,10 @@ CALLS = {  # the policy, what happens first, and who talks to the carrier then
 
 @pytest.mark.parametrize("before", ["wait 0", "forget"])
 @pytest.mark.parametrize(("policy", "first", "other"), CALLS.values(), ids=CALLS)
-def test_either_side_hears_of_its_refer(tmp_path: Path, policy, first, other, before) -> None:
-    """A phone answers 481 to a NOTIFY with another number, and never learns how it has ended."""
+def test_refer_event_id_is_translated_in_both_directions(
+    tmp_path: Path, policy, first, other, before
+) -> None:
+    """Otherwise a phone rejects the NOTIFY with 481 and never learns the transfer's result."""
     flow = Flow(tmp_path)
     flow.run([f"world policy={policy} dialogs=100", *SET_UP, *first])
     differences = []
@@ -63,7 +65,7 @@ def test_either_side_hears_of_its_refer(tmp_path: Path, policy, first, other, be
         ("PRACK", f"RAck: 12 {'9' * 30} INVITE", None),
     ],
 )
-def test_what_is_no_such_number_stays(method: str, line: str, value: bytes | None) -> None:
+def test_only_cseq_references_are_shifted(method: str, line: str, value: bytes | None) -> None:
     request = parse(
         f"{method} sip:a@b SIP/2.0\r\nVia: SIP/2.0/UDP a;branch=z9hG4bK1\r\nTo: <sip:a@b>\r\n"
         f"From: <sip:a@b>;tag=1\r\nCall-ID: 1\r\nCSeq: 20 {method}\r\n{line}\r\n\r\n".encode()
@@ -71,7 +73,7 @@ def test_what_is_no_such_number_stays(method: str, line: str, value: bytes | Non
     assert [*shifted(request, lambda number: number - 10).values()] == ([value] if value else [])
 
 
-def test_each_line_is_shifted_as_far_as_numbers_go() -> None:
+def test_each_rack_is_shifted_unless_it_would_overflow() -> None:
     request = parse(
         b"PRACK sip:a@b SIP/2.0\r\nv: SIP/2.0/UDP a\r\nt: <sip:a@b>\r\nf: <sip:a@b>\r\ni: 1\r\n"
         b"CSeq: 1 PRACK\r\nRAck: 1 2147483638 INVITE\r\nRAck: 2 2147483637 INVITE\r\n\r\n"

@@ -1,7 +1,7 @@
-"""Every text scenario prints what its file says, and counts what `statistics` says.
+"""Every text scenario produces the output in its file and the counts in `statistics`.
 
---rewrite takes over what it printed and counted.
-Workers run without garbage collection: a call that has ended leaves nothing behind.
+--rewrite updates both. Workers run without garbage collection, so an ended call must leave no
+reference cycles.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ OURS = ("proxy.", "sipherd_routing", "tests.scenarios.policies")
 
 
 def ours_in_garbage() -> list[str]:
-    """What of ours only the collector could free; and frees it."""
+    """Collect garbage and return the types of sipherd objects that were in cycles."""
     gc.set_debug(gc.DEBUG_SAVEALL)
     try:
         gc.collect()
@@ -45,14 +45,14 @@ def ours_in_garbage() -> list[str]:
 @pytest.fixture(autouse=True)
 def _without_collector():  # type: ignore[no-untyped-def]
     gc.collect()
-    gc.freeze()  # what was there before is not looked at: a collection is quick
+    gc.freeze()  # skip existing objects, so that collections are fast
     gc.disable()
     yield
     gc.enable()
 
 
 def statistics(world: World) -> str:
-    """All that are not 0, with those that the last worker takes from its transactions."""
+    """Format all non-zero statistics, including the last worker's transaction counts."""
     tallies, taken = world.layer.tallies(), {counter: place for place, counter in LAYER}
     found = (
         (name, tallies[taken[counter]] if counter in taken else world.count(name))
@@ -62,10 +62,10 @@ def statistics(world: World) -> str:
 
 
 @pytest.mark.parametrize("path", FILES, ids=lambda path: path.stem)
-def test_scenario(path, tmp_path, request):
+def test_scenario_matches_recorded_output(path, tmp_path, request):
     flow = Flow(tmp_path)
     text = play(path, flow)
-    flow.world.wait(400)  # longer than timer C and the patience after its CANCEL
+    flow.world.wait(400)  # longer than timer C plus the timeout after its CANCEL
     counted = statistics(flow.world)
     if request.config.getoption("--rewrite"):
         path.write_text(text)
@@ -81,14 +81,14 @@ def test_scenario(path, tmp_path, request):
 
 
 class Caller:
-    """Makes calls of every kind at random, with loss, repetition and disorder on the way."""
+    """Makes random calls of every kind, with loss, retransmissions and reordering."""
 
     def __init__(self, flow: Flow, seed: int) -> None:
         self.flow = flow
         self.random = random.Random(seed)
 
     def act(self, *words: str, **options: str) -> None:
-        """One command of a scenario; what makes no sense just now is left out."""
+        """Run one scenario command, skipping it if it does not apply in the current state."""
         try:
             self.flow.verbs[words[0]](*words[1:], **options)
         except LookupError:
@@ -99,7 +99,7 @@ class Caller:
             self.flow.wait(str(self.random.choice((0.5, 2, 33))))
 
     def call(self) -> None:
-        """One call, or what becomes of it."""
+        """Send one request and a random sequence of responses and follow-ups."""
         draw = self.random
         kind = draw.choice(("INVITE", "INVITE", "INVITE", "MESSAGE", "OPTIONS"))
         user = draw.choice(("bob", "dave", "nobody"))
@@ -131,7 +131,7 @@ class Caller:
 @pytest.mark.parametrize(
     "policy", ["", "voicemail", "excuse", "same_again", "record_all", "impatient"]
 )
-def test_varied_calls_leave_nothing(policy, tmp_path):
+def test_random_calls_leak_nothing(policy, tmp_path):
     flow = Flow(tmp_path)
     options = {"policy": policy} if policy else {}
     flow.make_world(names="gw.example.net:192.0.2.11:5060+192.0.2.12:5060", **options)
@@ -150,14 +150,14 @@ def test_varied_calls_leave_nothing(policy, tmp_path):
     assert ours_in_garbage() == []
 
 
-def test_the_check_sees_a_cycle(tmp_path):
+def test_leak_check_detects_a_cycle(tmp_path):
     world = World(tmp_path)
-    world.worker.resolve = world.worker  # a node that holds itself
+    world.worker.resolve = world.worker  # create a reference cycle
     del world
     assert "proxy.core.context.WorkerContext" in ours_in_garbage()
 
 
-def test_a_handler_of_replies_leaves_nothing(tmp_path):
+def test_on_reply_handler_leaks_nothing(tmp_path):
     script = tmp_path / "routing.py"
     script.write_text(
         "async def on_request(request):\n"

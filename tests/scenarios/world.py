@@ -1,4 +1,4 @@
-"""A proxy core without sockets, its clock in the test's hand, and telephones that speak to it."""
+"""A proxy core without sockets and with a test-controlled clock."""
 
 from __future__ import annotations
 
@@ -15,12 +15,12 @@ DEFAULT_POLICY = Path(__file__).resolve().parents[2] / "conf" / "routing.py"
 
 
 def policy_from(path: Path) -> Policy:
-    """The `on_request` of a script."""
+    """Load a script and return its `on_request`."""
     return load_policy(path).on_request
 
 
 def script_of(policy: Policy, on_reply: Any = None) -> Script:
-    """A script of the functions beside a policy. That one of them hides says nothing about it."""
+    """Build a `Script` from a policy's module, ignoring other functions' topology hiding."""
     functions = (policy, *getattr(policy, "__globals__", {}).values())
     codes = [getattr(each, "__code__", None) for each in functions]
     named = frozenset(name for code in codes for name in getattr(code, "co_names", ()))
@@ -28,7 +28,7 @@ def script_of(policy: Policy, on_reply: Any = None) -> Script:
 
 
 class World(FakeWorker):
-    """A rehearsal of a policy that is a function of the tests, or of the shipped one."""
+    """A fake worker that runs a policy function from the tests, or the shipped policy."""
 
     def __init__(self, folder: Path, policy: Policy | Script | None = None, **options: Any) -> None:
         if not isinstance(policy, Script):

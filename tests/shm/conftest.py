@@ -10,7 +10,7 @@ from proxy.shm.location_table import LocationTable
 
 @pytest.fixture(scope="module")
 def small_files() -> Iterator[None]:
-    """Tables of 2 MB, for tests that copy many."""
+    """Lower the minimum table size to 2 MB, for tests that copy many table files."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr("proxy.shm.attach._SMALLEST", 2 << 20)
         yield
@@ -18,7 +18,7 @@ def small_files() -> Iterator[None]:
 
 @pytest.fixture
 def make_table(tmp_path: Path) -> Iterator[Callable[..., LocationTable]]:
-    """Makes tables in files of this test, and closes them after it."""
+    """Yield a factory for location tables in temporary files, closed after the test."""
     tables: list[LocationTable] = []
 
     def make(aors: int = 64, **options: int) -> LocationTable:

@@ -1,4 +1,4 @@
-"""Children that die on purpose."""
+"""Helpers that fork child processes and crash them on purpose."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from proxy.shm.table import Table
 
 
 def spawn(action: Callable[[], object]) -> int:
-    """Fork a child that runs `action` and leaves with 0, or 1 after a traceback."""
+    """Fork a child that runs `action` and exits with 0, or with 1 after a traceback."""
     pid = os.fork()
     if pid:
         return pid
@@ -30,7 +30,7 @@ def spawn(action: Callable[[], object]) -> int:
 
 
 def wait(pid: int) -> int:
-    """The exit code of a child; -9 for one that was killed."""
+    """Wait for a child and return its exit code; -9 if it was killed."""
     return os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
 
 
@@ -39,7 +39,7 @@ def run(action: Callable[[], object]) -> int:
 
 
 def holding(action: Callable[[], object]) -> int:
-    """A child that has done `action` and then stopped itself."""
+    """Fork a child that runs `action`, then stops itself with SIGSTOP; return its PID."""
 
     def hold() -> None:
         action()
@@ -56,7 +56,7 @@ def end(pid: int) -> None:
 
 
 def together(count: int, act: Callable[[int], int]) -> int:
-    """The sum of what so many processes come to that act at the same time."""
+    """Run `act` in `count` concurrent processes and return the sum of their results."""
     read, write = os.pipe()
     pids = [spawn(lambda each=each: os.write(write, b"%d\n" % act(each))) for each in range(count)]
     assert [wait(pid) for pid in pids] == [0] * count
@@ -66,7 +66,10 @@ def together(count: int, act: Callable[[int], int]) -> int:
 
 
 def killed_at(store: int, action: Callable[..., object], *arguments: object) -> bool:
-    """Run `action` in a child that dies before its n-th shared store; False when it got through."""
+    """Run `action` in a child that is killed before its n-th shared-memory store.
+
+    Return False if the action completed first.
+    """
 
     def armed() -> None:
         arm_crash(store)
@@ -79,9 +82,9 @@ def killed_at(store: int, action: Callable[..., object], *arguments: object) -> 
 
 
 def deaths(least: int) -> Iterator[Callable[..., bool]]:
-    """What kills an action at its first store, then at its second, until it gets through.
+    """Yield runners that kill an action at store 1, 2, ... until the action completes.
 
-    That takes more than `least` stores.
+    Assert that the action needs more than `least` stores.
     """
     store, dies = 0, [True]
 
@@ -97,7 +100,7 @@ def deaths(least: int) -> Iterator[Callable[..., bool]]:
 
 @contextmanager
 def family(*actions: Callable[[], object]) -> Iterator[list[int]]:
-    """Children that are killed at the end if they are still there; the list may be changed."""
+    """Spawn a child per action, yield the mutable PID list and kill those PIDs on exit."""
     pids = [spawn(action) for action in actions]
     try:
         yield pids
@@ -108,7 +111,7 @@ def family(*actions: Callable[[], object]) -> Iterator[list[int]]:
 
 
 def colliding(table: Table, count: int, bucket: int = 5) -> list[bytes]:
-    """Keys that all fall into one bucket."""
+    """Return `count` keys that all hash to the same bucket."""
     keys = (b"u%d@example.com" % number for number in range(1_000_000))
     alike = (key for key in keys if table.hash_of(key) & table.bucket_mask == bucket)
     return list(islice(alike, count))

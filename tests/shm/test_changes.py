@@ -25,7 +25,7 @@ def ring() -> ChangeRing:
     return ChangeRing.create(units=64)
 
 
-def test_a_note_of_our_own_is_passed_if_it_is_the_next():
+def test_reader_skips_its_own_change_only_if_it_is_next():
     ring = ChangeRing.create()
     reader = ChangeReader(ring)
     for size, units in ((1, 1), (48, 1), (49, 2), (104, 2), (105, 3), (LONGEST_KEY, 18)):
@@ -41,7 +41,7 @@ def test_a_note_of_our_own_is_passed_if_it_is_the_next():
     assert [change.key for change in reader.take(10, 0)] == [b"another's", b"k"]
 
 
-def test_each_commit_is_noted_with_its_place(make_table, ring):
+def test_each_commit_is_logged_with_its_ring_position(make_table, ring):
     table, reader = make_table(), ChangeReader(ring)
     table.commit(b"before", 0, b"x", 0, 1)
     table.note_changes(ring, TABLE)
@@ -57,7 +57,7 @@ def test_each_commit_is_noted_with_its_place(make_table, ring):
 
 @given(st.lists(st.binary(max_size=LONGEST_KEY), max_size=30))
 @settings(deadline=None)
-def test_keys_of_every_length_come_back(keys):
+def test_keys_of_every_length_round_trip(keys):
     ring = ChangeRing.create(units=1024)
     reader = ChangeReader(ring)
     for key in keys:
@@ -66,7 +66,7 @@ def test_keys_of_every_length_come_back(keys):
     assert not reader.overrun
 
 
-def test_a_reader_goes_round_the_ring_as_often_as_it_likes(ring):
+def test_reader_follows_the_ring_across_many_wraps(ring):
     reader = ChangeReader(ring)
     for number in range(1_000):
         key = b"%d" % number * (1 + number % 40)
@@ -74,7 +74,7 @@ def test_a_reader_goes_round_the_ring_as_often_as_it_likes(ring):
         assert everything(reader) == [change_of(TABLE, key)]
 
 
-def test_a_limit_leaves_the_rest_for_later(ring):
+def test_read_limit_leaves_remaining_changes_for_the_next_read(ring):
     reader = ChangeReader(ring)
     for number in range(10):
         ring.note(TABLE, b"%d" % number)
@@ -82,7 +82,7 @@ def test_a_limit_leaves_the_rest_for_later(ring):
     assert [change.key for change in everything(reader)] == [b"%d" % n for n in range(3, 10)]
 
 
-def test_who_falls_off_the_end_is_told_and_goes_on(ring):
+def test_overrun_reader_is_flagged_and_can_resume(ring):
     reader = ChangeReader(ring)
     for number in range(65):
         ring.note(TABLE, b"%d" % number)
@@ -93,7 +93,7 @@ def test_who_falls_off_the_end_is_told_and_goes_on(ring):
     assert everything(reader) == [change_of(TABLE, b"next")]
 
 
-def test_a_key_too_long_for_a_note_makes_readers_compare_everything(ring):
+def test_oversized_key_forces_readers_to_resynchronize(ring):
     reader = ChangeReader(ring)
     assert ring.note(TABLE, bytes(LONGEST_KEY + 1)) == ring.head
     everything(reader)
@@ -105,7 +105,7 @@ def test_a_key_too_long_for_a_note_makes_readers_compare_everything(ring):
     assert everything(reader) == everything(later) == [change_of(TABLE, b"alice")]
 
 
-def test_a_damaged_note_is_not_believed(ring):
+def test_corrupt_entry_is_reported_as_overrun(ring):
     reader = ChangeReader(ring)
     ring.note(TABLE, b"alice@example.com")
     at = 8192 + (reader.position % 64) * 64
@@ -116,7 +116,7 @@ def test_a_damaged_note_is_not_believed(ring):
 
 def test_an_unpublished_claim_is_waited_for_then_skipped(ring):
     reader = ChangeReader(ring)
-    for now in (0, 1_000, 2_000):  # each has its own patience
+    for now in (0, 1_000, 2_000):  # each claim has its own timeout
         assert killed_at(2, lambda: ring.note(TABLE, b"dying"))
         ring.note(TABLE, b"after")
         assert everything(reader, now) == everything(reader, now + PATIENCE_MS - 1) == []
@@ -127,14 +127,14 @@ def test_an_unpublished_claim_is_waited_for_then_skipped(ring):
     assert not reader.overrun
 
 
-def test_only_what_is_not_published_is_given_up(ring):
-    first = ring.arena.claim_u64(4096, 1)  # what a stopped writer has done
+def test_only_unpublished_claims_can_be_skipped(ring):
+    first = ring.arena.claim_u64(4096, 1)  # simulate a writer that stopped after its claim
     second = ring.note(TABLE, b"k") - 1
     assert [ring.skip(each) for each in (first, first, second)] == [True, False, False]
 
 
-def test_a_death_at_any_store_of_a_commit_is_never_unnoticed(make_table):
-    """Whatever holds after a death, a reader that follows the notes knows it."""
+def test_crash_at_any_store_of_a_commit_is_visible_to_readers(make_table):
+    """A reader that follows the change ring knows the state left by any crash."""
     for key, before, after in (
         (b"alice", None, b"new"),
         (b"alice", b"old", b"new"),
@@ -148,7 +148,7 @@ def test_a_death_at_any_store_of_a_commit_is_never_unnoticed(make_table):
             reader, known = ChangeReader(ring), table.snapshot(key)[0]
             kill(table.commit, key, table.snapshot(key)[1], after, 1000, 1)
             told = everything(reader)
-            if told:  # who is told must find it there
+            if told:  # a notified reader must find the change in the table
                 assert table.snapshot(key)[0] == after
             scavenge(table, 1)
             told += [*everything(reader), *everything(reader, PATIENCE_MS)]
@@ -161,7 +161,7 @@ def test_a_death_at_any_store_of_a_commit_is_never_unnoticed(make_table):
             assert reader.position == ring.head
 
 
-def test_many_writers_lose_nothing():
+def test_concurrent_writers_lose_no_changes():
     ring = ChangeRing.create(units=65_536)
     readers = [ChangeReader(ring) for _ in range(2)]
 
@@ -183,7 +183,7 @@ def test_many_writers_lose_nothing():
             assert keys == [b"%d" % number * (1 + number % 15) for number in range(3_000)]
 
 
-def test_stopped_writers_and_a_fast_ring_never_pass_off_garbage(ring):
+def test_stopped_writers_and_fast_wraps_never_yield_corrupt_entries(ring):
     reader = ChangeReader(ring)
 
     def write() -> None:
@@ -200,7 +200,7 @@ def test_stopped_writers_and_a_fast_ring_never_pass_off_garbage(ring):
             os.kill(pids[turn % 2], signal.SIGCONT)
 
 
-def test_sleeping_readers_are_seen(ring):
+def test_ring_tracks_which_readers_are_sleeping(ring):
     reader = ChangeReader(ring)
     assert not ring.sleeps(0)
     assert ring.announce_sleep(0, reader.position)
@@ -214,7 +214,7 @@ def test_sleeping_readers_are_seen(ring):
     assert (ring.done(0), ring.done(1), ring.sleeps(1)) == (77, 0, False)
 
 
-def test_what_is_not_possible_is_refused(ring):
+def test_invalid_ring_size_reader_and_position_are_rejected(ring):
     for units in (100, 32):
         with pytest.raises(ShmError, match="power of two"):
             ChangeRing.create(units=units)

@@ -1,4 +1,4 @@
-"""Files that somebody else has written into: a valid subset is loaded, or a sentence refuses."""
+"""Corrupted table files: a valid subset is loaded, or loading fails with a clear error."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def healthy(small_files: None, tmp_path_factory: pytest.TempPathFactory) -> tupl
 
 def damage(data: bytearray, source: random.Random, used: int) -> None:
     kind = source.randrange(4)
-    # Half of the damage goes where links and owners are, which is where it hurts.
+    # Half of the corruption targets links and owners, where it does the most harm.
     where = source.randrange(used if source.random() < 0.5 else 90_000)
     if kind == 0:
         data[where] ^= 1 << source.randrange(8)
@@ -41,14 +41,14 @@ def damage(data: bytearray, source: random.Random, used: int) -> None:
     elif kind == 2:
         length = source.randrange(1, 4096)
         data[where : where + length] = bytes(length)
-    else:  # a piece of the file over another piece: everything looks plausible
+    else:  # copy one part of the file over another, so that the data looks plausible
         length = source.randrange(4, 512) & ~3
         origin = source.randrange(used - 512) & ~3
         data[where & ~3 : (where & ~3) + length] = data[origin : origin + length]
 
 
 def use(table: LocationTable) -> None:
-    """Whatever was loaded is true, and the table works."""
+    """Assert that all loaded records are correct and that the table is usable."""
     rows = [row for found in in_parts(table.scan, 100) for row in found]
     assert len(rows) == len(dict(rows)) == table.count
     assert dict(rows).items() <= EXPECTED.items()
@@ -61,8 +61,8 @@ def use(table: LocationTable) -> None:
     assert report.free + report.records == report.slots
 
 
-def test_damaged_files_load_what_is_true_or_are_refused(healthy, tmp_path):
-    """In children, 50 files each: a crash of the loader is a failure here, not the end."""
+def test_corrupt_files_load_only_valid_records_or_are_rejected(healthy, tmp_path):
+    """Child processes load 50 files each, so a loader crash fails only this test."""
     original, used = healthy
     kept_some = tmp_path / "kept"
 
@@ -106,7 +106,7 @@ def test_a_flipped_bit_costs_one_record_at_most(healthy, tmp_path):
 
 
 @pytest.mark.parametrize("length", [0, 1, 4095, 4096, 4097, 65_536, 1_000_000])
-def test_truncated_files_are_refused(healthy, tmp_path, length):
+def test_truncated_files_are_rejected(healthy, tmp_path, length):
     path = tmp_path / "location"
     path.write_bytes(healthy[0][:length])
     for opening in (LocationTable.attach, check):
@@ -114,8 +114,8 @@ def test_truncated_files_are_refused(healthy, tmp_path, length):
             opening(str(path))
 
 
-def test_damage_at_run_time_is_met_without_a_crash(healthy, tmp_path):
-    """A stray store into a live table: operations answer or raise ShmError, repair restores."""
+def test_corruption_at_run_time_causes_no_crash(healthy, tmp_path):
+    """After a wild write to a live table, operations return or raise ShmError; repair works."""
     original, used = healthy
 
     def batch(first: int) -> None:
@@ -150,8 +150,8 @@ def test_damage_at_run_time_is_met_without_a_crash(healthy, tmp_path):
 
 
 @pytest.mark.parametrize("length", [65_400, 100_000, 1 << 31])
-def test_a_record_whose_length_leads_out_of_its_page_is_cut_out_by_its_reader(table, length):
-    """Such a length is also seen where the slot has just gone to a record with a shorter key."""
+def test_reader_unlinks_a_record_whose_length_exceeds_its_page(table, length):
+    """Such a length also appears when the slot was just reused for a shorter key."""
     keys = colliding(table, 2)
     for key in keys:
         assert table.commit(key, 0, b"payload", 1, 1)

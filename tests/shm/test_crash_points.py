@@ -1,7 +1,8 @@
-"""Every operation is killed before each of its stores into shared memory, one after the other.
+"""Crash tests: every operation is killed before each of its shared-memory stores in turn.
 
-The arena counts stores, so the points need no naming and none can be forgotten; a byte string is
-two stores. Four neighbourhoods of the record's bucket, all operations: a few thousand deaths.
+The arena counts stores, so crash points need no names and none can be missed; a byte string counts
+as two stores. All operations run with four arrangements of neighbours in the record's bucket, which
+gives a few thousand crashes.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ from proxy.shm.repair import check, examine, scavenge
 from proxy.shm.shards import Shards
 from tests.shm.shm_family import colliding, deaths, killed_at, run
 
-pytestmark = pytest.mark.usefixtures("small_files")  # each death has its copy
+pytestmark = pytest.mark.usefixtures("small_files")  # the table file is copied for each crash
 Records = dict[bytes, tuple[bytes, int]]
 
 OLD = (b"old" * 50, 2)
@@ -56,7 +57,7 @@ def expected_units(records: Records) -> int:
 def verify_after(
     table: LocationTable, key: bytes, records: Records, before: object, after: object, copy: Path
 ) -> bool:
-    """All invariants after a death; True when the new state is the one that holds."""
+    """Check all invariants after a crash; return True if the new state took effect."""
     payload = table.snapshot(key)[0]
     states = [None if state is None else state[0] for state in (before, after)]
     assert payload in states
@@ -65,7 +66,8 @@ def verify_after(
     whole |= {} if now is None else {key: now[0]}
     assert contents(table) == whole
 
-    shutil.copyfile(table.arena.path, copy)  # everybody else is killed at this moment, too
+    # simulate all other processes being killed at the same moment
+    shutil.copyfile(table.arena.path, copy)
     assert check(str(copy)).faults == []
     restarted = LocationTable.attach(str(copy))
     assert contents(restarted) == whole
@@ -88,7 +90,7 @@ def verify_after(
 
 @pytest.mark.parametrize("neighbours", NEIGHBOURS)
 @pytest.mark.parametrize("operation", OPERATIONS)
-def test_a_death_at_any_store_leaves_the_old_record_or_the_new_one(
+def test_crash_at_any_store_leaves_the_old_or_the_new_record(
     make_table, tmp_path, operation, neighbours
 ):
     before, after = OPERATIONS[operation]
@@ -120,9 +122,9 @@ def test_a_death_at_any_store_leaves_the_old_record_or_the_new_one(
     assert committed[-1] is True
 
 
-def test_a_death_during_the_repair_of_a_dead_process_is_repaired_in_turn(make_table):
-    """A dies holding stripe and list; B at each store of its repair and write; C finds all well."""
-    big, new = (b"old" * 4000, 2), b"new" * 4000  # few slots to a page, so that lists are short
+def test_crash_during_crash_repair_is_repaired_too(make_table):
+    """A dies holding stripe and list locks, B at each store of its repair and write; C recovers."""
+    big, new = (b"old" * 4000, 2), b"new" * 4000  # few slots per page keep the lists short
     for first in range(2, 30, 5):
         table = make_table()
         for kill in deaths(1):
@@ -144,7 +146,7 @@ def test_a_death_during_the_repair_of_a_dead_process_is_repaired_in_turn(make_ta
             assert contents(table) == seen
 
 
-def test_a_death_while_empty_pages_are_released_is_repaired(make_table):
+def test_crash_while_releasing_empty_pages_is_repaired(make_table):
     store, survived = 0, False
     while not survived:
         store += 7
@@ -157,7 +159,7 @@ def test_a_death_while_empty_pages_are_released_is_repaired(make_table):
         for number in range(fat):
             put(table, b"fat%d" % number, None)
         survived = not killed_at(store, table.slabs.release_pages)
-        for number in range(50):  # somebody goes on before the next scavenger does
+        for number in range(50):  # another process writes before the next scavenger runs
             put(table, b"early%d" % number, (bytes(3_000), 1))
         scavenge(table, 1_000_000)
         for number in range(800):
@@ -170,7 +172,7 @@ def test_a_death_while_empty_pages_are_released_is_repaired(make_table):
     assert store > 7
 
 
-def test_a_death_while_attaching_leaves_a_file_that_can_be_attached(make_table, tmp_path):
+def test_crash_while_attaching_leaves_an_attachable_file(make_table, tmp_path):
     table = make_table()
     for number in range(20):
         put(table, b"k%d" % number, (b"%d" % number * 40, 1))
@@ -193,7 +195,7 @@ def test_a_death_while_attaching_leaves_a_file_that_can_be_attached(make_table, 
         pytest.fail("attaching never came to its end")
 
 
-def test_a_death_while_creating_leaves_a_file_that_is_refused(tmp_path):
+def test_crash_while_creating_leaves_a_file_that_is_rejected(tmp_path):
     refused = 0
     for store in range(1, 2000):
         path = tmp_path / f"t{store}"
@@ -207,7 +209,7 @@ def test_a_death_while_creating_leaves_a_file_that_is_refused(tmp_path):
     assert refused > 10
 
 
-def test_a_producer_that_dies_leaves_a_whole_message_or_none():
+def test_producer_crash_leaves_a_whole_message_or_none():
     inbox = Inbox.create(size=4096)
     for kill in deaths(10):
         assert inbox.push(1, b"before", 1, b"b" * 100)
@@ -223,7 +225,7 @@ def test_a_producer_that_dies_leaves_a_whole_message_or_none():
     assert inbox.empty
 
 
-def test_a_consumer_that_dies_leaves_the_rest_to_the_next():
+def test_consumer_crash_leaves_remaining_messages_to_its_successor():
     inbox = Inbox.create(size=4096)
     for kill in deaths(1):
         for number in range(4):
@@ -233,7 +235,7 @@ def test_a_consumer_that_dies_leaves_the_rest_to_the_next():
         assert left in ([0, 1, 2, 3], [1, 2, 3], [2, 3])
 
 
-def test_a_death_while_a_gateway_gets_its_row_keeps_no_other_from_one():
+def test_crash_while_claiming_a_gateway_row_blocks_no_other_gateway():
     for kill in deaths(5):
         table = GatewayTable.create(None, 2)
         kill(table.claim, b"north", 9)
@@ -241,7 +243,7 @@ def test_a_death_while_a_gateway_gets_its_row_keeps_no_other_from_one():
         assert [table.name_of(row) for row in rows] == [b"north", b"south"]
 
 
-def test_a_death_in_shards_leaves_an_owner_for_each():
+def test_crash_while_spreading_shards_leaves_each_with_an_owner():
     shards = Shards.create(None, 4)
     for store in range(1, 300, 50):
         killed_at(store, lambda: shards.spread([0, 1, 2]))

@@ -1,4 +1,4 @@
-"""The numbers of calls, which OpenSIPS has to take for its own, and their lists of values."""
+"""Dialog IDs, which must be compatible with OpenSIPS, and the lists of dialog values."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ from proxy.shm.named_values import listed, pairs
 from proxy.shm.opensips_hash import opensips_hash, shared_did
 
 
-def test_no_two_calls_get_one_number_and_each_is_sorted_as_opensips_does(tmp_path):
-    """Two nodes count alike, in series of their own; a row has 31 bits for that."""
+def test_dialog_ids_are_unique_and_hashed_as_in_opensips(tmp_path):
+    """Two nodes use the same counter values in separate series; a row has 31 bits for both."""
     table = DialogTable.create(str(tmp_path / "dialogs"), 64)
     dids = [
         struct.pack("<Q", count) + series.to_bytes(6, "big") + b"zz"
@@ -31,7 +31,7 @@ def test_no_two_calls_get_one_number_and_each_is_sorted_as_opensips_does(tmp_pat
     table.close()
 
 
-def test_a_list_takes_no_more_than_its_lengths_can_say():
+def test_value_list_rejects_names_and_values_that_are_too_long():
     longest = [(b"n" * 255, b"v" * 65_535)]
     assert pairs(listed(longest)) == longest
     for pair in ((b"n" * 256, b""), (b"n", b"v" * 65_536)):

@@ -1,4 +1,4 @@
-"""The set of calls that a worker keeps: what is in it is found, whenever its writer dies."""
+"""The set of calls that a draining worker keeps, which must survive writer crashes."""
 
 from __future__ import annotations
 
@@ -14,11 +14,11 @@ from tests.shm.shm_family import deaths
 
 CALLS = st.sampled_from(
     [0, 1, 4, 7, 2**31, 2**32 - 1, *range(5_000, 5_010)]
-)  # few enough to meet again
+)  # few values, so that they recur
 
 
 @given(st.lists(st.tuples(st.booleans(), CALLS), max_size=60))
-def test_it_is_a_set(steps):
+def test_behaves_like_a_set(steps):
     kept = DrainingCalls.create()
     expected: set[int] = set()
     for add, call in steps:
@@ -34,7 +34,7 @@ def test_it_is_a_set(steps):
     )
 
 
-def test_many_and_then_none():
+def test_many_calls_can_be_added_and_removed():
     kept = DrainingCalls.create()
     numbers = random.Random(7)
     calls = [numbers.getrandbits(32) for _ in range(100_000)]
@@ -52,7 +52,7 @@ def test_many_and_then_none():
     assert (kept.used, kept.has(calls[0])) == (0, False)
 
 
-def test_a_full_set_refuses_and_still_finds_an_end():
+def test_full_set_rejects_new_calls_and_lookups_terminate():
     kept = DrainingCalls.create()
     assert [kept.add(1), kept.has(1), kept.remove(1), kept.has(1)] == [True, True, None, False]
     kept.clear()
@@ -63,7 +63,7 @@ def test_a_full_set_refuses_and_still_finds_an_end():
     assert kept.add(10), "what is there already needs no room"
 
 
-def test_a_set_is_found_again_by_its_path_and_no_other_file_is(tmp_path):
+def test_set_is_joined_by_path_and_a_foreign_file_is_rejected(tmp_path):
     path = str(tmp_path / "kept")
     made = DrainingCalls.create(path)
     made.add(77)
@@ -76,7 +76,7 @@ def test_a_set_is_found_again_by_its_path_and_no_other_file_is(tmp_path):
         DrainingCalls.join(path)
 
 
-def test_a_death_at_any_store_leaves_each_call_kept_or_not():
+def test_crash_at_any_store_does_not_affect_other_calls():
     kept = DrainingCalls.create()
     for call in range(100, 110):
         kept.add(call)

@@ -1,4 +1,4 @@
-"""Which connections are open, as anybody sees it who has kept a number."""
+"""The flow table, which tells any process whether a connection ID is still open."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from proxy.shm.flows import NOBODY, OPEN, Flow, Flows, FlowTable
 SENDER = b"203.0.113.9"
 
 
-def test_a_connection_from_its_beginning_to_its_end():
+def test_connection_lifecycle():
     table, slot = FlowTable.create(1, 0xFFFF_FFFF), 1 << 16
     flows = Flows([FlowTable.create(0, 0), table])
     table.begin()
@@ -31,7 +31,7 @@ def test_a_connection_from_its_beginning_to_its_end():
     assert [flows.takes_answers(each) for each in (number, following)] == [False, True]
 
 
-def test_a_new_process_has_no_connections():
+def test_restarted_process_has_no_connections():
     table = FlowTable.create(0, 7)
     flows = Flows([table])
     assert table.state == NOBODY
@@ -40,7 +40,7 @@ def test_a_new_process_has_no_connections():
     numbers = [table.open(slot, 0, 0, False, 0, SENDER) for slot in range(3)]
     table.end(2)
     assert [flows.takes_answers(number) for number in numbers] == [True] * 3
-    for made_up in (0, 1 << 17 << 32 | 8, 1 << 56 | 8):  # beyond the slots, and the processes
+    for made_up in (0, 1 << 17 << 32 | 8, 1 << 56 | 8):  # slot or process index out of range
         assert (flows.is_open(made_up), flows.takes_answers(made_up)) == (False, False)
     for begins in (False, True):
         table.begin() if begins else table.enter(NOBODY)
@@ -50,7 +50,7 @@ def test_a_new_process_has_no_connections():
     assert table.open(0, 0, 0, False, 0, SENDER) not in numbers
 
 
-def test_a_process_that_is_not_there_has_none():
+def test_missing_process_has_no_connections():
     flows = Flows([])
     flows.bind(1)
     assert not flows.is_open(1)

@@ -1,4 +1,4 @@
-"""The ring of events: found by each name, whole whatever its writer dies of."""
+"""The event history ring: lookup by any name, and integrity after writer crashes."""
 
 from __future__ import annotations
 
@@ -18,12 +18,12 @@ ALICE, BOB = b"4930111@example.com", b"4930222@example.com"
 
 
 def call(number: int, who: bytes = ALICE, other: bytes = BOB, **more: object) -> Event:
-    """An answered call; each has a time and a Call-ID of its own."""
+    """Return an answered-call event whose time and Call-ID depend on `number`."""
     known = {"source": b"203.0.113.8:5060", "call_id": b"call-%d@x" % number, "code": 200}
     return Event(EventKind.CALL, NOON + number * 1_000, who, other, **{**known, **more})
 
 
-def test_an_event_travels_whole():
+def test_event_round_trips_through_encoding():
     texts = {"phrase": b"x" * 300, "account": b"a" * 300, "transferred_by": b"t" * 300}
     event = call(1, times=3, until_s=7, node=2, duration_ms=1 << 40, **texts)
     came = Event.decode(event.encode() + b"of a later version")
@@ -44,7 +44,7 @@ def test_an_event_travels_whole():
         *(b"203.0.113.8", b"203.0.113.8:5060", b"call-1@x"),
     ],
 )
-def test_who_took_part_finds_it(text):
+def test_event_is_found_by_each_participant(text):
     history = History.create(None, SMALLEST)
     assert history.find(text, 9) == []
     history.add(call(1))
@@ -55,7 +55,7 @@ def test_who_took_part_finds_it(text):
     assert history.reaches_back_to() == NOON + 1_000
 
 
-def test_names_are_found_however_they_are_written():
+def test_name_lookup_ignores_case_and_notation():
     history = History.create(None, SMALLEST)
     phone = {"source": b"[2001:db8::7]:5060"}
     event = call(1, who=b"AZ@example.com", other=b"+4930222@example.com", **phone)
@@ -66,8 +66,8 @@ def test_names_are_found_however_they_are_written():
         assert bucket_of(name) == bucket_of(stem(name))
 
 
-def test_the_newest_displaces_the_oldest():
-    history = History.create(None, SMALLEST + 5)  # a setting: any number will do
+def test_newest_event_evicts_the_oldest():
+    history = History.create(None, SMALLEST + 5)  # the size is a setting, so any number must work
     random.seed(7)
     added = [
         call(n, *(b"%d@x" % random.randrange(50) for _ in "ab"), phrase=b"x" * (n % 99))._replace(
@@ -89,7 +89,7 @@ def test_the_newest_displaces_the_oldest():
 
 
 @pytest.mark.parametrize(("size", "kept"), [(0, 4), (1, 3)])
-def test_the_ring_holds_as_many_as_fit_whatever_stood_there_before(size, kept):
+def test_ring_capacity_does_not_depend_on_previous_contents(size, kept):
     ring = EventRing.create(None, SMALLEST)
     ring.append(b"\x08\0\0\0" * (ring.size // 4 - PREFIX // 4), 0, 0, 0, 0)
     bodies = [bytes([number]) * (ring.size // 4 - PREFIX + 8 * size) for number in range(1, 6)]
@@ -103,7 +103,7 @@ def test_the_ring_holds_as_many_as_fit_whatever_stood_there_before(size, kept):
     assert ring.body(ring.oldest() - ring.size) == b"", "what stood there a round before"
 
 
-def test_an_event_that_begins_the_next_round_displaces_all_that_it_covers():
+def test_wrapping_event_evicts_all_events_it_overlaps():
     ring = EventRing.create(None, SMALLEST)
     for number, eighths in enumerate((1, 1, 5, 2)):
         ring.append(bytes([number]) * (ring.size // 64 * 8 * eighths - PREFIX), 0, 0, 0, 0)
@@ -111,7 +111,7 @@ def test_an_event_that_begins_the_next_round_displaces_all_that_it_covers():
     assert [set(ring.body(each)) for each in (third, ring.after(third))] == [{2}, {3}]
 
 
-def test_a_repetition_counts_where_the_first_stands():
+def test_repeated_event_is_counted_in_the_first_entry():
     history = History.create(None, SMALLEST)
     wrong = Event(EventKind.REFUSED, NOON, ALICE, source=b"203.0.113.8:5060", code=401)
     for number in range(500):
@@ -127,7 +127,7 @@ def test_a_repetition_counts_where_the_first_stands():
 
 def test_a_number_is_found_by_its_last_digits():
     history = History.create(None, SMALLEST)
-    for number in range(20_000):  # more than once around
+    for number in range(20_000):  # wraps the ring more than once
         history.add(call(number, b"%d@192.0.2.1" % (4930_000_000 + number), b"+1%d@x" % number))
     found = set(history.numbers(b"19876"))
     assert found == {b"4930019876@192.0.2.1", b"+119876@x"}
@@ -137,7 +137,7 @@ def test_a_number_is_found_by_its_last_digits():
     assert set(history.numbers(b"77777")) == {short, long}
 
 
-def test_so_is_one_that_lies_across_two_parts_of_the_file(monkeypatch):
+def test_number_spanning_two_file_chunks_is_found(monkeypatch):
     history = History.create(None, SMALLEST)
     history.add(call(1))
     at = history.ring.arena.copy(history.ring.at(0), 999).index(b"0111@")
@@ -146,7 +146,7 @@ def test_so_is_one_that_lies_across_two_parts_of_the_file(monkeypatch):
         assert [*history.numbers(b"0111")] == [ALICE]
 
 
-def test_threads_lead_to_what_nobody_has_a_name_for():
+def test_event_chains_find_events_by_category():
     history = History.create(None, SMALLEST)
     kinds = {
         Thread.FAILURES: {"code": 403, "refuser": b"gateway north"},
@@ -171,8 +171,8 @@ def test_threads_lead_to_what_nobody_has_a_name_for():
         assert found[0]._replace(**fields) == found[0]
 
 
-def test_which_events_are_failures():
-    """Busy phones, and callers who give up, are none."""
+def test_classification_of_events_as_failures():
+    """Busy callees and callers that give up do not count as failures."""
     codes = (0, 200, 403, 404, 408, 480, 486, 487, 500, 503, 600, 603, 604)
     assert [code for code in codes if call(1, code=code).thread == Thread.FAILURES] == [
         *(403, 404, 480, 500, 503, 604)
@@ -186,11 +186,12 @@ def test_which_events_are_failures():
     }
 
 
-def test_what_repeats_itself_is_the_same_in_all_that_matters():
+def test_events_are_merged_only_if_all_relevant_fields_match():
     history = History.create(None, SMALLEST)
     wrong = Event(EventKind.REFUSED, NOON, ALICE, code=403, refuser=b"policy", phrase=b"no")
     assert history.add(wrong)
-    assert not history.add(wrong._replace(at_ms=NOON + 2_000, times=5))  # as another node has it
+    # as reported by another node
+    assert not history.add(wrong._replace(at_ms=NOON + 2_000, times=5))
     assert history.find(ALICE, 9) == [wrong._replace(times=6, until_s=2)]
     for other in ({"phrase": b"not now"}, {"refuser": b"limit x"}, {"code": 404}, {"other": BOB}):
         assert history.add(wrong._replace(at_ms=NOON + 3_000, **other))
@@ -205,8 +206,8 @@ def test_what_repeats_itself_is_the_same_in_all_that_matters():
     assert history.add(answered._replace(at_ms=answered.at_ms + 1, call_id=b"another@x"))
 
 
-def test_one_name_in_two_domains_is_two_phones():
-    """Also behind one address, as those of two customers are behind an edge proxy."""
+def test_same_username_in_two_domains_is_two_phones():
+    """This holds even with one source address, as for two tenants behind an edge proxy."""
     history = History.create(None, SMALLEST)
     for domain in (b"one.example", b"two.example"):
         phone = Event(EventKind.REGISTERED, NOON, b"100@" + domain, source=b"192.0.2.1:5060")
@@ -216,8 +217,8 @@ def test_one_name_in_two_domains_is_two_phones():
         assert [*history.of_phone(phone.who)] == [phone]
 
 
-def test_a_repetition_that_is_told_late_leaves_the_last_time_alone():
-    """Calls are told when they have ended, with the time at which they began."""
+def test_late_reported_repeat_does_not_move_the_last_time_back():
+    """Calls are reported when they end, with their start time."""
     history = History.create(None, SMALLEST)
     for number in (0, 50, 20):
         history.add(call(number, code=487))
@@ -226,7 +227,7 @@ def test_a_repetition_that_is_told_late_leaves_the_last_time_alone():
     assert history.find(ALICE, 9) == [call(0, code=487, times=5, until_s=70)]
 
 
-def test_texts_that_are_cut_are_found_and_known_again():
+def test_truncated_fields_are_still_found_and_deduplicated():
     history = History.create(None, SMALLEST)
     long = call(1, call_id=b"c" * 130 + b"@x", code=403, phrase=b"p" * 130)
     again = long._replace(at_ms=NOON + 3_000, call_id=b"another@x")
@@ -235,11 +236,11 @@ def test_texts_that_are_cut_are_found_and_known_again():
     assert long.is_about(long.call_id), "a call that is still up"
 
 
-def test_a_user_finds_what_was_done_under_another_name_of_his():
+def test_event_is_found_by_account_and_by_transferor():
     history = History.create(None, SMALLEST)
     event = call(1, who=b"4930333@example.com", account=ALICE, transferred_by=b"carol@example.com")
     history.add(event)
-    asked = call(2, transferred_by=b"call_transfer")  # by a command
+    asked = call(2, transferred_by=b"call_transfer")  # transferred by a control command
     history.add(asked)
     assert history.find(b"203.0.113.8", 9) == [asked]
     assert history.find(b"carol", 9) == [event]
@@ -248,14 +249,14 @@ def test_a_user_finds_what_was_done_under_another_name_of_his():
     assert not event.is_about(BOB.replace(b"222", b"444"))
 
 
-def test_our_own_limits_are_failures():
+def test_rejections_by_local_limits_are_failures():
     for refuser in (rejection_sources.LIMIT, rejection_sources.PIPE):
         event = call(1, ALICE, BOB)._replace(code=486, refuser=refuser + b"x")
         assert event.thread == Thread.FAILURES
         assert event._replace(refuser=rejection_sources.PHONE).thread == Thread.NONE
 
 
-def test_what_is_known_is_not_added_again():
+def test_duplicate_event_is_not_added():
     history = History.create(None, SMALLEST)
     assert [history.add(call(1)), history.add(call(1)), history.add(call(2))] == [1, 0, 1]
     assert history.find(ALICE, 9) == [call(2), call(1)], "nor counted"
@@ -264,7 +265,7 @@ def test_what_is_known_is_not_added_again():
     assert not history.add(call(1, source=b"")), "a call is known by its Call-ID"
 
 
-def test_each_phone_of_a_user_runs_out_by_itself_also_in_the_same_second():
+def test_bindings_expiring_in_the_same_second_are_separate_events():
     history = History.create(None, SMALLEST)
     desk = Event(EventKind.EXPIRED, NOON, ALICE, source=b"192.0.2.1:5060", phrase=b"desk")
     home = desk._replace(source=b"192.0.2.2:5060")
@@ -276,7 +277,7 @@ def test_each_phone_of_a_user_runs_out_by_itself_also_in_the_same_second():
     assert history.find(b"192.0.2.2", 9) == [home]
 
 
-def test_what_is_too_old_goes():
+def test_old_events_are_purged():
     history = History.create(None, SMALLEST)
     for number in range(10):
         history.add(call(number))
@@ -293,7 +294,7 @@ def test_what_is_too_old_goes():
     assert history.find(ALICE, 99) == [call(11)]
 
 
-def test_what_has_just_repeated_itself_stays():
+def test_recently_repeated_event_is_not_purged():
     history = History.create(None, SMALLEST)
     wrong = Event(EventKind.REFUSED, NOON, ALICE, code=403)
     history.add(wrong), history.add(wrong._replace(at_ms=NOON + 3_600_000))
@@ -304,8 +305,8 @@ def test_what_has_just_repeated_itself_stays():
     assert history.find(ALICE, 9) == []
 
 
-def test_a_writer_may_die_at_any_store(tmp_path):
-    """The next one finds each event or does not, and the ones before in any case."""
+def test_history_survives_a_writer_crash_at_any_store(tmp_path):
+    """The next writer may or may not find the interrupted event, but finds all earlier ones."""
     path = str(tmp_path / "history")
     History.create(path, SMALLEST).close()
     known: list[Event] = []
@@ -323,7 +324,7 @@ def test_a_writer_may_die_at_any_store(tmp_path):
     assert call(number) in known
 
 
-def test_one_process_writes(tmp_path):
+def test_only_one_process_can_be_the_writer(tmp_path):
     path = str(tmp_path / "history")
     History.create(path, SMALLEST).close()
     writer = History.own(path)

@@ -17,7 +17,7 @@ from tests.shm.shm_family import deaths, spawn, wait
 Message = tuple[int, bytes, int, bytes]
 
 
-def test_messages_come_out_as_they_went_in():
+def test_messages_round_trip_in_order():
     inbox = Inbox.create(size=65_536)
     sent: list[Message] = [
         (0, b"", 0, b""),
@@ -53,7 +53,7 @@ def test_the_ring_wraps_at_every_offset():
     assert inbox.pop(1000) == queue
 
 
-def test_a_full_ring_refuses_and_keeps_what_it_has():
+def test_full_ring_rejects_messages_and_keeps_its_contents():
     inbox = Inbox.create(size=4096)
     count = 0
     while inbox.push(1, b"a", count, b"x" * 100):
@@ -65,7 +65,7 @@ def test_a_full_ring_refuses_and_keeps_what_it_has():
         assert inbox.push(1, b"", 0, bytes(size)) == outcome, "more than it can ever hold"
 
 
-def test_what_nobody_sends_again_waits_for_a_producer_without_a_processor(monkeypatch):
+def test_message_that_is_never_resent_waits_for_a_preempted_producer(monkeypatch):
     monkeypatch.setattr(rings, "LONG_WAIT_NS", 30_000_000_000)
     inbox = Inbox.create(size=4096)
     held, holds = os.pipe()
@@ -85,7 +85,7 @@ def test_what_nobody_sends_again_waits_for_a_producer_without_a_processor(monkey
     os.close(holds)
 
 
-def test_an_owner_who_keeps_up_needs_only_the_beginning_of_the_ring():
+def test_consumer_that_keeps_up_uses_only_the_start_of_the_ring():
     inbox = Inbox.create(size=1 << 20)
     for number in range(400):
         messages = [(1, b"a", number, bytes([number & 255]) * 2_000) for _ in range(3)]
@@ -96,9 +96,9 @@ def test_an_owner_who_keeps_up_needs_only_the_beginning_of_the_ring():
     assert inbox.arena.is_zero(2 * layout.HEADER_BYTES + (1 << 18), 1 << 19)
 
 
-def test_an_owner_who_is_away_finds_as_much_as_the_ring_holds():
+def test_stalled_consumer_has_the_full_ring_capacity():
     inbox, data = Inbox.create(size=1 << 20), bytes(2_000)
-    for _ in range(100):  # so many that the next begins the ring anew
+    for _ in range(100):  # enough messages that the next one restarts at the beginning of the ring
         assert inbox.push(1, b"a", 0, data) == QUEUED
     assert len(inbox.pop(101)) == 100
     count = 0
@@ -109,7 +109,7 @@ def test_an_owner_who_is_away_finds_as_much_as_the_ring_holds():
 
 
 @pytest.mark.parametrize("dies", ["its owner", "a producer"])
-def test_who_dies_on_the_way_to_the_beginning_leaves_a_sound_ring(dies):
+def test_crash_while_rewinding_leaves_a_consistent_ring(dies):
     data = bytes(2_000)
     for kill in deaths(4):
         inbox = Inbox.create(size=1 << 20)
@@ -126,7 +126,7 @@ def test_who_dies_on_the_way_to_the_beginning_leaves_a_sound_ring(dies):
         assert inbox.empty
 
 
-def test_a_ring_scribbled_over_is_emptied_and_counted():
+def test_corrupt_ring_is_emptied_and_counted():
     inbox = Inbox.create(size=4096)
     for word in (7, 0, 12, 1 << 20, 8, 36):
         inbox.push(1, b"a", 1, b"x")
@@ -139,7 +139,7 @@ def test_a_ring_scribbled_over_is_emptied_and_counted():
     assert len(inbox.pop(10)) == 1
 
 
-def test_who_is_being_woken_need_not_be_woken_again():
+def test_consumer_is_woken_only_once_per_sleep():
     inbox = Inbox.create(size=4096)
     assert (inbox.sleep(), inbox.arena.lock_wait_ns) == (0, rings.SHORT_WAIT_NS)
     assert inbox.announce_sleep()
@@ -150,17 +150,17 @@ def test_who_is_being_woken_need_not_be_woken_again():
     assert inbox.push(1, b"a", 1, b"x") == WAKE
     inbox.woken(first)
     assert inbox.sleep() == 0
-    assert inbox.push(1, b"a", 2, b"x") == QUEUED  # its owner will find both
+    assert inbox.push(1, b"a", 2, b"x") == QUEUED  # the consumer will find both messages
     inbox.awake()
     assert (inbox.announce_sleep(), inbox.sleep()) == (False, 0)
     inbox.pop(2)
     assert inbox.announce_sleep()
     assert inbox.sleep() not in (0, dead, first)
-    inbox.woken(first)  # by one who was held up in between: of another sleep
+    inbox.woken(first)  # from a delayed producer; refers to an earlier sleep
     assert inbox.push(1, b"a", 3, b"x") == WAKE
 
 
-def test_the_numbers_of_sleeps_may_run_out():
+def test_sleep_sequence_number_wraps_around():
     inbox = Inbox.create(size=4096)
     inbox.arena.put_u32(4096 + 64 + 8, 0xFFFFFFFE)
     assert inbox.announce_sleep()
@@ -174,12 +174,12 @@ def test_the_numbers_of_sleeps_may_run_out():
 
 
 @pytest.mark.parametrize("size", [0, 1024, 5000, 4097])
-def test_a_size_that_cannot_be_is_refused(size):
+def test_invalid_size_is_rejected(size):
     with pytest.raises(ShmError, match="power of two"):
         Inbox.create(size=size)
 
 
-def test_a_ring_in_a_file_comes_back(tmp_path):
+def test_file_backed_ring_can_be_reattached(tmp_path):
     path = str(tmp_path / "inbox")
     inbox = Inbox.create(path, 4096)
     inbox.push(1, b"a", 1, b"x")
@@ -193,7 +193,7 @@ def test_a_ring_in_a_file_comes_back(tmp_path):
 
 
 def test_no_wake_up_is_lost_between_processes():
-    """Producers write the eventfd only when told to; a lost wake-up would hang the poll."""
+    """Producers write the eventfd only on WAKE, so a lost wake-up would hang the poll."""
     inbox = Inbox.create(size=65_536)
     wake = os.eventfd(0, os.EFD_NONBLOCK)
     producers, each = 3, 3000
@@ -218,8 +218,8 @@ def test_no_wake_up_is_lost_between_processes():
             expected[who] += 1
             received += 1
         if inbox.announce_sleep():
-            # An owner polls with a limit for the producer that dies before its eventfd_write;
-            # nobody dies here, so running into it is a failure.
+            # The consumer polls with a timeout in case a producer dies before its eventfd_write. No
+            # producer dies here, so reaching the timeout is a failure.
             if received < producers * each:
                 assert poll.poll(10_000), "a wake-up was lost"
                 os.eventfd_read(wake)

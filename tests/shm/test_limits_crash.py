@@ -1,4 +1,4 @@
-"""Processes are killed before each store into pipes and sources; the others go on."""
+"""Crashes before each store to the rate-limit pipes and the flood-detection sources."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def passing(pipes: Pipes, name: bytes, limit: int, algorithm: int, now: int) -> 
 
 
 def is_sound(pipes: Pipes) -> bool:
-    """Names, entries and the count agree once somebody has had the lock."""
+    """Assert that names, entries and the count agree after the lock has been taken once."""
     names = [pipe.name for pipe in pipe_view.listing(pipes, NOW)]
     assert len(set(names)) == len(names) == pipes.count
     assert all(pipes.find(name) for name in names)
@@ -41,7 +41,7 @@ def is_sound(pipes: Pipes) -> bool:
 
 @pytest.mark.parametrize("algorithm", [TAILDROP, RED, SBT, FEEDBACK])
 @pytest.mark.parametrize("taken", [0, 4])
-def test_a_death_in_a_check_costs_one_count_at_most(algorithm, taken):
+def test_crash_in_a_check_costs_at_most_one_count(algorithm, taken):
     for kill in deaths(1 if taken else 10):
         pipes = make()
         pipe_view.sample(pipes, 0.5, 0, NOW)
@@ -58,7 +58,7 @@ def test_a_death_in_a_check_costs_one_count_at_most(algorithm, taken):
         assert is_sound(pipes)
 
 
-def test_a_death_while_making_a_pipe_in_the_place_of_another_leaves_a_sound_table():
+def test_crash_while_replacing_a_pipe_leaves_a_consistent_table():
     for kill in deaths(15):
         pipes = make()
         for number in range(4):
@@ -72,7 +72,7 @@ def test_a_death_while_making_a_pipe_in_the_place_of_another_leaves_a_sound_tabl
         assert is_sound(pipes)
 
 
-def test_a_death_while_pipes_expire_and_another_in_the_repair():
+def test_crash_during_pipe_expiry_and_again_during_repair():
     for first in range(1, 40, 3):
         second, survived = 0, False
         while not survived:
@@ -88,7 +88,7 @@ def test_a_death_while_pipes_expire_and_another_in_the_repair():
             assert pipes.count == 1
 
 
-def test_a_death_while_another_nodes_count_is_taken_in_leaves_one_that_was_told():
+def test_crash_while_storing_a_peer_count_leaves_a_reported_value():
     for kill in deaths(3):
         pipes = make()
         pipes.make(b"p", 10, SBT, NOW)
@@ -105,7 +105,7 @@ def test_a_death_while_another_nodes_count_is_taken_in_leaves_one_that_was_told(
         assert passing(pipes, b"p", 10, SBT, NOW) == 3
 
 
-def test_a_death_in_the_flood_guard_bans_nobody_else():
+def test_crash_in_flood_detection_bans_no_other_source():
     flooder, other = source_of("192.0.2.1"), source_of("192.0.2.2")
     for kill in deaths(5):
         sources = Sources.create(None, 16, unit=1_000, density=3, seed=7)
@@ -123,7 +123,7 @@ def test_a_death_in_the_flood_guard_bans_nobody_else():
         assert sources.note(other, NOW) == GO_ON
 
 
-# -- Limits hold over real processes, also while one of them is killed ----------------------------
+# -- Limits apply across real processes, even when one is killed ----------------------------------
 
 
 WORKERS = 4
@@ -139,7 +139,7 @@ STEP_MS = 5
 
 
 def offer(pipes: Pipes, algorithm: int, load: int, file: Path, orders: int, answers: int) -> None:
-    """One worker: its share of `load` times the limit, evenly, and when it was let pass."""
+    """Offer one worker's share of `load` times the limit evenly; log the admission times."""
     with file.open("wb", buffering=0) as log:
         sent = 0
         for now in range(0, RUN_MS, STEP_MS):
@@ -154,10 +154,10 @@ def offer(pipes: Pipes, algorithm: int, load: int, file: Path, orders: int, answ
 
 @pytest.mark.parametrize("load", [1, 2, 10])
 @pytest.mark.parametrize("algorithm", [TAILDROP, RED, SBT], ids=["TAILDROP", "RED", "SBT"])
-def test_a_limit_holds_over_all_workers(algorithm, load, tmp_path):
-    """Half of the time with all four, the other half with what a killed one has left behind.
+def test_limit_applies_across_all_workers(algorithm, load, tmp_path):
+    """Four workers run for half of the time; then one is killed and the others continue.
 
-    Time is given; who comes first in each step of it is not.
+    The clock is simulated, but the order of the workers within a time step is not fixed.
     """
     pipes = Pipes.create(None, 8, QUICK, seed=7)
     files = [tmp_path / str(number) for number in range(WORKERS)]
@@ -191,11 +191,11 @@ def test_a_limit_holds_over_all_workers(algorithm, load, tmp_path):
     for first in range(-steps, RUN_MS // step + 1):
         window = sum(counts[each] for each in range(first, first + steps))
         assert window <= LIMIT, (first, counts)
-    share = 0.6 if load == 1 else 0.75  # an eighth of what was to be offered died with its worker
+    share = 0.6 if load == 1 else 0.75  # the killed worker never offered an eighth of the load
     assert len(admitted) >= LIMIT * RUN_MS // WINDOW_MS * share
 
 
-def test_a_source_is_found_over_once_by_all_workers():
+def test_flooding_source_is_reported_once_across_all_workers():
     sources = Sources.create(None, 64, unit=3_600_000, density=5_000, seed=7)
     source = source_of("192.0.2.1")
     sent = [BEGIN] * 5_000

@@ -1,4 +1,4 @@
-"""What holders do to others: stop, die, or leave without a word."""
+"""Effects on other processes when a lock holder stops, crashes or exits without unlocking."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def arena() -> Arena:
     return arena
 
 
-def test_a_lock_whose_holder_died_is_had_and_says_so(arena):
+def test_lock_of_a_dead_holder_is_acquired_and_reports_owner_died(arena):
     assert run(lambda: arena.lock(AT)) == 0
     assert arena.lock(AT) is True
     arena.adopt(AT)
@@ -39,7 +39,7 @@ def test_a_lock_whose_holder_died_is_had_and_says_so(arena):
     arena.unlock(AT)
 
 
-def test_a_lock_given_up_without_repair_is_unusable_and_says_so(arena):
+def test_lock_released_without_repair_is_reported_as_unusable(arena):
     assert run(lambda: arena.lock(AT)) == 0
     assert arena.lock(AT)
     arena.unlock(AT)
@@ -47,14 +47,14 @@ def test_a_lock_given_up_without_repair_is_unusable_and_says_so(arena):
         arena.lock(AT)
 
 
-def test_unlocking_what_one_does_not_hold_is_refused(arena):
+def test_unlocking_a_lock_that_is_not_held_raises(arena):
     with pytest.raises(ShmError, match="not held by this process"):
         arena.unlock(AT)
     with pytest.raises(ShmError, match="cannot be adopted"):
         arena.adopt(AT)
 
 
-def test_a_stopped_writer_stops_nobody_but_writers_of_its_stripe(table):
+def test_stopped_writer_blocks_only_writers_of_its_stripe(table):
     table.arena.lock_wait_ns = 2_000_000
     assert table.commit(b"alice", 0, b"one", 1, 1)
     stamp = table.snapshot(b"alice")[1]
@@ -77,21 +77,21 @@ def test_a_stopped_writer_stops_nobody_but_writers_of_its_stripe(table):
     assert examine(table).ok
 
 
-def test_locks_of_the_dead_are_taken_over_and_counted(table):
+def test_locks_of_dead_processes_are_recovered_and_counted(table):
     assert mend_locks(table) == 0
     holds = (lambda: table.acquire(3)), (lambda: table.slabs.acquire(0, 1))
     for number, hold in enumerate(holds, 1):
         assert run(hold) == 0
         scavenge(table, 1)
         assert (table.repairs, mend_locks(table)) == (number, 0)
-    (key,) = colliding(table, 1)  # also by who gives a slot back
+    (key,) = colliding(table, 1)  # also recovered by a process that frees a slot
     assert table.commit(key, 0, b"v", 1, 1)
     assert run(holds[1]) == 0
     assert table.commit(key, table.committed, None, 0, 0)
     assert (table.repairs, examine(table).leaked) == (3, 0)
 
 
-def test_the_first_and_the_last_lock_are_mended_beside_those_of_the_living(table):
+def test_first_and_last_lock_are_repaired_while_others_are_held(table):
     slabs, last = table.slabs, (len(layout.SLOT_SIZES) - 1, layout.LISTS - 1)
 
     def hold(stripes: list[int], lists: list[tuple[int, int]]) -> None:
@@ -121,7 +121,7 @@ def test_the_first_and_the_last_lock_are_mended_beside_those_of_the_living(table
     ],
     ids=["location", "nonces", "rows"],
 )
-def test_what_was_locked_when_the_power_failed_is_free_again(tmp_path, create, use):
+def test_locks_held_at_power_failure_are_free_after_attach(tmp_path, create, use):
     table = create(str(tmp_path / "table"))
     locks = range(AT, getattr(table, "buckets_at", AT + 1), layout.LINE)
     for at in locks:
@@ -132,7 +132,7 @@ def test_what_was_locked_when_the_power_failed_is_free_again(tmp_path, create, u
     assert use(type(table).attach(str(left)))
 
 
-def test_a_writer_stopped_in_the_allocator_stops_nobody(table):
+def test_writer_stopped_in_the_allocator_blocks_no_other_writer(table):
     table.arena.lock_wait_ns = 2_000_000
     for number in range(40):
         assert table.commit(b"k%d" % number, 0, b"v", 1, 1)
@@ -153,7 +153,7 @@ def test_a_writer_stopped_in_the_allocator_stops_nobody(table):
     assert table.leaks_recovered == leaked
 
 
-def test_a_stopped_producer_makes_others_refuse_and_a_dead_one_does_not():
+def test_stopped_producer_blocks_the_inbox_but_a_dead_one_does_not():
     inbox = Inbox.create(size=4096)
     pid = holding(lambda: inbox.arena.lock(layout.HEADER_BYTES))
     assert inbox.push(1, b"a", 1, b"x") == FULL
@@ -161,7 +161,7 @@ def test_a_stopped_producer_makes_others_refuse_and_a_dead_one_does_not():
     assert inbox.push(1, b"a", 1, b"x") == QUEUED
 
 
-def test_a_word_is_changed_in_one_step(arena):
+def test_atomic_word_operations(arena):
     arena.put_u64(AT, 5)
     assert arena.claim_u64(AT, 3) == 5
     arena.add_u64(AT, -1)
@@ -172,7 +172,7 @@ def test_a_word_is_changed_in_one_step(arena):
     assert (arena.u32(AT), arena.u16(AT), arena.u32(AT + 4)) == (4, 4, 1 << 8)
 
 
-def test_only_counts_of_these_epochs_are_added_up(arena):
+def test_sum_fresh_adds_only_counts_of_the_given_epochs(arena):
     for place, epoch in enumerate((6, 7, 9, 10, 2**32 - 1)):
         arena.put_u64(AT + 8 * place, epoch << 32 | 10**place)
     assert arena.sum_fresh(AT, 5, 7, 2) == 110
@@ -180,7 +180,7 @@ def test_only_counts_of_these_epochs_are_added_up(arena):
     assert arena.sum_fresh(AT, 5, 2**32 - 1, 7) == 10_001, "they begin anew"
 
 
-def test_a_file_is_for_its_user_alone_and_has_its_room_at_once(tmp_path):
+def test_arena_file_is_private_and_preallocated(tmp_path):
     path = tmp_path / "file"
     made = Arena.create(str(path), 1 << 20)
     found = path.stat()
@@ -201,7 +201,7 @@ def test_a_file_is_for_its_user_alone_and_has_its_room_at_once(tmp_path):
     assert path.read_bytes() == before, "who only looks changes nothing"
 
 
-def test_access_outside_or_askew_is_an_error_and_not_a_crash(arena):
+def test_out_of_bounds_or_misaligned_access_raises(arena):
     for access in (
         lambda: arena.u32(65_536),
         lambda: arena.u32(2),

@@ -1,4 +1,4 @@
-"""What nonces were used for: replays, eviction, and death between any two stores."""
+"""The nonce table: replay detection, eviction, and crashes between any two stores."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def fresh(nonces: int = 100) -> NonceTable:
     return NonceTable.create(None, nonces, LIFETIME_MS, NOW_MS - 1)
 
 
-def test_the_same_request_again_is_accepted_for_a_while():
+def test_retransmission_is_accepted_for_a_limited_time():
     table = fresh()
     assert table.use(7, NOW_MS, 1, 11, NOW) == ACCEPTED
     assert REPEAT_SECONDS == 32, "a phone says it again for so long"
@@ -39,14 +39,14 @@ def test_the_same_request_again_is_accepted_for_a_while():
         assert table.use(7, NOW_MS, 2, 12, NOW + REPEAT_SECONDS + 1) == ACCEPTED
 
 
-def test_every_place_of_a_set_remembers():
+def test_every_slot_of_a_set_detects_replays():
     table = fresh(1)
     for twin, verdict in ((1, ACCEPTED), (2, REPLAYED)):
         found = [table.use(number + 1, NOW_MS, 1, twin, NOW) for number in range(PLACES)]
         assert found == [verdict] * PLACES
 
 
-def test_late_ones_are_accepted_within_the_window():
+def test_out_of_order_nonce_counts_are_accepted_within_the_window():
     table = fresh()
     assert table.use(7, NOW_MS, 100, 1, NOW) == ACCEPTED
     assert table.use(7, NOW_MS, 36, 1, NOW) == ACCEPTED  # 64 behind
@@ -59,7 +59,7 @@ def test_late_ones_are_accepted_within_the_window():
 @given(st.lists(st.integers(1, 200), max_size=60))
 @example([1, 2, 65, 1, 2])
 @example([1, 65, 1])
-def test_against_a_set(counts):
+def test_replay_detection_matches_a_set_model(counts):
     table = fresh()
     seen: set[int] = set()
     for twin, nc in enumerate(counts, 1):
@@ -68,7 +68,7 @@ def test_against_a_set(counts):
         seen.add(nc)
 
 
-def test_the_oldest_makes_room_and_is_not_forgotten_as_used():
+def test_oldest_nonce_is_evicted_and_cannot_be_reused():
     table = fresh(1)
     assert (table.capacity, table.count) == (PLACES, 0)
     assert fresh(PLACES + 1).capacity == 2 * PLACES
@@ -81,7 +81,7 @@ def test_the_oldest_makes_room_and_is_not_forgotten_as_used():
     assert table.use(1, NOW_MS, 1, 2, NOW) == FORGOTTEN  # it could be a replay
     assert table.use(1, NOW_MS, 2, 2, NOW) == FORGOTTEN
     assert table.use(2, NOW_MS + 1, 1, 2, NOW) == REPLAYED  # still known
-    assert table.use(98, NOW_MS, 1, 2, NOW) == FORGOTTEN  # as old as the one that went
+    assert table.use(98, NOW_MS, 1, 2, NOW) == FORGOTTEN  # as old as the evicted nonce
     table = fresh(2 * PLACES)
     for number in range(1, 2 * PLACES + 6):
         table.use(number, NOW_MS + number, 1, 1, NOW)
@@ -91,26 +91,24 @@ def test_the_oldest_makes_room_and_is_not_forgotten_as_used():
     assert table.uses(1) is not None, "age counts, not the number"
 
 
-def test_what_has_expired_makes_room_without_a_word():
+def test_replacing_an_expired_nonce_is_not_an_eviction():
     table = fresh(1)
     for number in range(PLACES):
         for nc in (1, 2, 3):
             table.use(number + 1, NOW_MS, nc, nc, NOW)
     later = NOW + LIFETIME_MS // 1000
-    for nc in (3, 2, 1):  # what the one before was used for says nothing of it
+    for nc in (3, 2, 1):  # the counts of the slot's previous nonce must not carry over
         assert table.use(99, later * 1000, nc, nc, later) == ACCEPTED
     assert table.evicted == 0
 
 
-def test_older_than_the_table_counts_as_used():
+def test_nonce_older_than_the_table_counts_as_used():
     assert fresh().use(7, NOW_MS - 2, 1, 1, NOW) == FORGOTTEN
 
 
 @pytest.mark.parametrize(("born", "used"), [(NOW_MS, 0), (0, PLACES), (0, PLACES + 1)])
 @pytest.mark.parametrize(("back_s", "verdict"), [(60, FORGOTTEN), (62, ACCEPTED)])
-def test_a_clock_that_is_put_back_locks_nobody_out_for_more_than_a_minute(
-    born, used, back_s, verdict
-):
+def test_clock_set_back_blocks_authentication_for_at_most_a_minute(born, used, back_s, verdict):
     table, now = NonceTable.create(None, 1, LIFETIME_MS, born), NOW - back_s
     other = NonceTable.over(table.arena)
     for number in range(used):
@@ -120,7 +118,7 @@ def test_a_clock_that_is_put_back_locks_nobody_out_for_more_than_a_minute(
     assert (other.use(77, NOW_MS - 999, 1, 1, NOW) == FORGOTTEN) == (verdict == FORGOTTEN)
 
 
-def test_a_restart_remembers(tmp_path):
+def test_used_nonces_survive_a_restart(tmp_path):
     path = str(tmp_path / "nonces.table")
     table = NonceTable.create(path, 100, LIFETIME_MS, NOW_MS)
     assert table.use(7, NOW_MS, 3, 1, NOW) == ACCEPTED
@@ -138,7 +136,7 @@ def test_a_restart_remembers(tmp_path):
         NonceTable.attach(path)
 
 
-def test_a_lock_that_is_held_is_not_waited_for_long():
+def test_held_lock_times_out():
     table = fresh(1)
     table.arena.lock(4096)
     try:
@@ -148,7 +146,7 @@ def test_a_lock_that_is_held_is_not_waited_for_long():
         table.arena.unlock(4096)
 
 
-# Before the death: what the nonce was used for. What is done when it comes.
+# Each case: the nonce counts used before the crash, and the count in use during the crash.
 STORIES: dict[str, tuple[list[int], int]] = {
     "first use": ([], 1),
     "next": ([1], 2),
@@ -160,7 +158,7 @@ STORIES: dict[str, tuple[list[int], int]] = {
 
 @pytest.mark.parametrize("story", STORIES)
 @pytest.mark.parametrize("crowded", [False, True])
-def test_whoever_dies_leaves_nothing_that_can_be_used_twice(story, crowded):
+def test_crash_never_allows_a_replay(story, crowded):
     before, last = STORIES[story]
     for kill in deaths(3):
         table = fresh(1)
@@ -172,7 +170,7 @@ def test_whoever_dies_leaves_nothing_that_can_be_used_twice(story, crowded):
         died = kill(table.use, 7, NOW_MS + 900, last, 77, NOW)
         for nc in before:
             assert table.use(7, NOW_MS + 900, nc, 1000 + nc, NOW) != ACCEPTED
-        if crowded:  # who lost the place is not let in again
+        if crowded:  # an evicted nonce is not accepted again
             for nc in (1, 2, 3):
                 assert table.use(100, NOW_MS, nc, 2, NOW) in (REPLAYED, FORGOTTEN)
         once_more = table.use(7, NOW_MS + 900, last, 78, NOW)

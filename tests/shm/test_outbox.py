@@ -1,4 +1,4 @@
-"""Events on their way: each is there until it was accepted, whoever dies."""
+"""The event outbox: each event is stored until it is accepted, whichever process crashes."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def numbers(outbox: Outbox, most: int = 100_000) -> list[int]:
     return [event.number for event in outbox.waiting(most)]
 
 
-def test_events_wait_in_their_order_until_they_are_accepted():
+def test_events_stay_queued_in_order_until_accepted():
     outbox = Outbox.create(None, SMALLEST)
     assert [add(outbox, each) for each in (55, 68, 55, 9)] == [True, True, False, True]
     assert bucket_of(b"%032x" % 55) == bucket_of(b"%032x" % 68)
@@ -33,7 +33,7 @@ def test_events_wait_in_their_order_until_they_are_accepted():
     assert outbox.waiting(9)[0].text == b'{"a":1}'
 
 
-def test_what_nobody_fetches_takes_no_more_than_the_file(tmp_path):
+def test_unread_events_are_limited_by_the_file_size(tmp_path):
     path = str(tmp_path / "outbox")
     Outbox.create(path, SMALLEST).close()
     writer, reader = Outbox.own(path), Outbox.join(path)
@@ -54,7 +54,7 @@ def test_what_nobody_fetches_takes_no_more_than_the_file(tmp_path):
 
 
 @pytest.mark.parametrize(("accepted", "is_found_again"), [(2, False), (3, False), (3, True)])
-def test_a_larger_file_goes_on_where_the_other_ended(tmp_path, accepted, is_found_again):
+def test_larger_outbox_continues_from_the_old_one(tmp_path, accepted, is_found_again):
     before, path = Outbox.create(None, SMALLEST), str(tmp_path / "outbox")
     for number in range(1, 4):
         add(before, number)
@@ -72,7 +72,7 @@ def test_a_larger_file_goes_on_where_the_other_ended(tmp_path, accepted, is_foun
         assert larger.backlog == number - accepted
 
 
-def test_either_may_die_at_any_store(tmp_path):
+def test_outbox_survives_a_crash_at_any_store(tmp_path):
     path = str(tmp_path / "outbox")
     Outbox.create(path, SMALLEST).close()
     for stores, kill in enumerate(deaths(6), 1):

@@ -1,4 +1,4 @@
-"""A program that comes maps what others use: it finds everything and changes nothing."""
+"""After an upgrade, the new program maps the shared tables in use without changing them."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ KINDS: dict[str, tuple[Callable[[str], Any], Callable[[Arena], Any]]] = {
 
 
 @pytest.mark.parametrize("name", KINDS)
-def test_nothing_changes_in_what_is_taken_over(tmp_path, name):
+def test_mapping_an_inherited_table_does_not_modify_it(tmp_path, name):
     create, over = KINDS[name]
     path = tmp_path / name
     made = create(str(path))
@@ -69,24 +69,25 @@ def test_nothing_changes_in_what_is_taken_over(tmp_path, name):
     assert type(found) is type(made)
     assert found.arena.size == made.arena.size
     assert path.read_bytes() == before
-    made.arena.put_u64(64, 2 * made.arena.u64(64))  # how much it holds, and the checksum of that
+    # change the capacity and fix up the header checksum
+    made.arena.put_u64(64, 2 * made.arena.u64(64))
     made.arena.put_u64(256, made.arena.fold(0, 256, 1))
     with pytest.raises(ShmError, match="contradicts itself"):
         over(Arena.inherit(made.arena.descriptor, name))
-    made.arena.put_u32(8, 999)  # the number of the layout
+    made.arena.put_u32(8, 999)  # the layout version
     with pytest.raises(ShmError, match=f"{name} has layout version 999"):
         over(Arena.inherit(made.arena.descriptor, name))
 
 
 @pytest.mark.parametrize("name", KINDS)
-def test_something_else_is_refused(tmp_path, name):
+def test_table_of_another_type_is_rejected(tmp_path, name):
     other = "page" if name != "page" else "shards"
     made = KINDS[other][0](str(tmp_path / other))
     with pytest.raises(ShmError, match="holds something else"):
         KINDS[name][1](Arena.inherit(made.arena.descriptor, name))
 
 
-def test_what_was_written_is_there_and_locks_that_are_held_stay_held(tmp_path):
+def test_inherited_table_keeps_its_records_and_held_locks(tmp_path):
     table = LocationTable.create(str(tmp_path / "t"), 64)
     assert table.commit(b"alice", 0, b"payload", 9, 1)
     arena = Arena.inherit(table.arena.descriptor, "t")
@@ -111,18 +112,18 @@ def test_what_was_written_is_there_and_locks_that_are_held_stay_held(tmp_path):
         os.waitpid(pid, 0)
 
 
-def test_memory_without_a_name_has_a_descriptor():
+def test_anonymous_memory_can_be_inherited_by_descriptor():
     ring = Inbox.create(None, 4_096)
     ring.push(0, b"", 0, b"hello")
     found = Inbox.over(Arena.inherit(ring.arena.descriptor, "ring"))
     assert [data for _, _, _, data in found.pop(9)] == [b"hello"]
 
 
-def test_a_descriptor_of_something_else_is_no_memory():
+def test_descriptor_that_is_not_shared_memory_is_rejected():
     pipe = os.pipe()
     with pytest.raises(ShmError, match="is not a shared memory file"):
         Arena.inherit(pipe[0], "pipe")
     for descriptor in pipe:
         os.close(descriptor)
     with pytest.raises(ShmError, match="cannot be mapped: Bad file descriptor"):
-        Arena.inherit(1 << 30, "nothing")  # more than a process may have
+        Arena.inherit(1 << 30, "nothing")  # above the descriptor limit of any process

@@ -1,4 +1,4 @@
-"""The table of pipes over a long life: names come and go, clocks grow old, holders die."""
+"""The rate-limit pipe table over time: name churn, clock wraparound, lock holder crashes."""
 
 from __future__ import annotations
 
@@ -19,15 +19,15 @@ def make(capacity: int = 8, timing: Timing = TIMING) -> Pipes:
 
 
 def unused_tags(pipes: Pipes) -> int:
-    """The search for a name that has no pipe ends at the first of them."""
+    """Count the unused tags; a lookup of an unknown name ends at the first one."""
     return sum(pipes.arena.u64(pipe_layout.TAGS + 8 * tag) == 0 for tag in range(pipes.tags))
 
 
-def test_searches_stay_short_while_callers_come_and_go():
-    """Else each new name is compared with the whole table, and under its lock."""
+def test_lookups_stay_short_under_name_churn():
+    """Otherwise each new name would be compared with the whole table, under its lock."""
     pipes = make(32)
     for number in range(900):
-        now = START + 100 * number  # one makes room when 30 more have come
+        now = START + 100 * number  # a pipe can be evicted once 30 more have been created
         assert pipes.check(b"%d" % number, 1, SBT, now) == ADMITTED
         assert all(pipes.find(b"%d" % each) for each in range(max(number - 31, 0), number))
     assert unused_tags(pipes) > pipes.tags // 8
@@ -35,7 +35,7 @@ def test_searches_stay_short_while_callers_come_and_go():
     assert unused_tags(pipes) == pipes.tags
 
 
-def test_a_table_in_which_an_earlier_version_has_used_all_tags_recovers():
+def test_table_with_all_tags_used_by_an_earlier_version_recovers():
     pipes = make()
     for tag in range(pipes.tags):
         pipes.arena.put_u64(pipe_layout.TAGS + 8 * tag, pipe_layout.GONE)
@@ -47,8 +47,8 @@ def test_a_table_in_which_an_earlier_version_has_used_all_tags_recovers():
 
 
 @pytest.mark.parametrize("slot_period", [200, 400, 1_000, 15_000])
-def test_a_second_is_a_second_whatever_steps_a_window_moves_in(slot_period):
-    """A window of an hour needs steps of 15 s; calls per second of a gateway are not by those."""
+def test_per_second_limit_is_independent_of_the_slot_period(slot_period):
+    """A one-hour window needs 15 s slots, which must not affect a gateway's CPS limit."""
     pipes = make(timing=Timing(window_size=200 * slot_period, slot_period=slot_period))
     passed = [
         sum(pipes.check(b"p", 4, SECOND, 3_000_000 + ms) == ADMITTED for _ in range(9))
@@ -58,8 +58,8 @@ def test_a_second_is_a_second_whatever_steps_a_window_moves_in(slot_period):
 
 
 @pytest.mark.parametrize("algorithm", [SBT, SECOND])
-def test_a_limit_holds_when_the_numbers_of_slots_have_begun_anew(algorithm):
-    """With steps of 10 ms, when the machine has run for 497 days."""
+def test_limit_applies_after_slot_numbers_wrap_around(algorithm):
+    """With 10 ms slots, this happens after 497 days of uptime."""
     pipes, anew = make(timing=TIMING._replace(slot_period=10)), 10 << 32
     passed = [
         sum(pipes.check(b"p", 2, algorithm, anew + ms) for _ in range(3))
@@ -77,8 +77,8 @@ def test_a_pipe_counts_beyond_sixteen_bits():
 
 @pytest.mark.parametrize("algorithm", [SBT, SECOND, TAILDROP])
 @pytest.mark.parametrize("last_ms", [1_499, 2_400])
-def test_a_pipe_is_kept_and_told_to_other_nodes_as_long_as_it_counts(algorithm, last_ms):
-    """However short expire_time is."""
+def test_pipe_is_kept_and_replicated_while_its_count_is_nonzero(algorithm, last_ms):
+    """This holds however short expire_time is."""
     pipes = make(1, TIMING._replace(expire_time=1))
     for ms in (500, *[last_ms] * 20):
         assert pipes.check(b"p", 99, algorithm, START + ms) == ADMITTED
@@ -89,7 +89,7 @@ def test_a_pipe_is_kept_and_told_to_other_nodes_as_long_as_it_counts(algorithm, 
     assert now > START + last_ms + 800
 
 
-def test_a_pipe_is_made_as_asked_and_in_whichever_place_is_free():
+def test_pipe_is_created_with_its_parameters_in_any_free_slot():
     pipes, later = make(4), START + 4_000_000
     for name, now in ((b"a", later), (b"b", later), (b"c", later), (b"old", START)):
         assert pipes.make(name, 5, SECOND, now)
@@ -101,10 +101,10 @@ def test_a_pipe_is_made_as_asked_and_in_whichever_place_is_free():
     ]
 
 
-def test_who_stands_still_with_the_lock_stops_only_new_pipes_and_his_death_is_repaired():
+def test_stopped_lock_holder_blocks_only_new_pipes_and_crash_is_repaired():
     pipes, names = make(4), (b"%d" % number for number in range(999))
     last_tag = pipe_layout.TAGS + 8 * (pipes.tags - 1)
-    while not pipes.arena.u64(last_tag):  # until the last tag serves, too
+    while not pipes.arena.u64(last_tag):  # until the last tag is in use too
         pipes, used = make(4), [next(names) for _ in range(4)]
         for name in used:
             pipes.make(name, 1, SBT, START)
@@ -119,7 +119,7 @@ def test_who_stands_still_with_the_lock_stops_only_new_pipes_and_his_death_is_re
     assert (pipes.expire(later), pipes.count) == (3, 1)
 
 
-def test_an_entry_to_which_no_tag_leads_is_free_after_a_repair():
+def test_entry_without_a_tag_is_freed_by_repair():
     pipes = make(1)
     pipes.make(b"p", 1, SBT, START)
     for at in range(pipe_layout.TAGS, pipes.entries_at, 8):

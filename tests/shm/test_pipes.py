@@ -1,4 +1,4 @@
-"""Pipes: each algorithm against a model in plain Python, and the table they are in."""
+"""Rate-limit pipes: each algorithm against a plain Python model, and the pipe table."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def times(steps: list[int]) -> list[int]:
 
 
 @given(STEPS, st.integers(0, 12))
-def test_sbt_is_a_window_of_slots(steps, limit):
+def test_sbt_matches_a_sliding_window_of_slots(steps, limit):
     pipes = make()
     slots: Counter[int] = Counter()
     for now in times(steps):
@@ -60,7 +60,7 @@ def test_taildrop_slides_from_one_interval_to_the_next(steps, limit):
 
 @given(STEPS, st.integers(1, 12), st.sampled_from([TAILDROP, RED, SECOND]))
 def test_no_burst_at_the_edge_of_an_interval(steps, limit, algorithm):
-    """In any stretch: the limit, what time has given since, and one."""
+    """Any time span admits at most the limit, plus the allowance for its length, plus one."""
     pipes = make()
     admitted = [now for now in times(steps) if pipes.check(b"p", limit, algorithm, now) == ADMITTED]
     for first, begin in enumerate(admitted):
@@ -71,8 +71,8 @@ def test_no_burst_at_the_edge_of_an_interval(steps, limit, algorithm):
 
 @pytest.mark.parametrize("algorithm", [TAILDROP, RED, SBT])
 @pytest.mark.parametrize("times_the_limit", [1, 2, 10])
-def test_what_is_refused_does_not_lock_a_pipe_shut(algorithm, times_the_limit):
-    """Offered evenly at n times the limit for 60 intervals: the limit passes, every interval."""
+def test_rejected_requests_do_not_count_against_the_limit(algorithm, times_the_limit):
+    """With even load at n times the limit, each of 60 intervals admits about the limit."""
     pipes = make()
     limit, per_interval = 50, Counter()
     for number in range(60 * limit * times_the_limit):
@@ -86,8 +86,8 @@ def test_what_is_refused_does_not_lock_a_pipe_shut(algorithm, times_the_limit):
         assert set(settled) == {limit}
 
 
-def test_red_spreads_what_it_lets_pass():
-    """At four times the limit every fourth passes or so, never the first quarter of an interval."""
+def test_red_spreads_admitted_requests_evenly():
+    """At four times the limit, about every fourth request passes, not just the first quarter."""
     pipes = make()
     admitted = []
     for number in range(8_000):
@@ -101,7 +101,7 @@ def test_red_spreads_what_it_lets_pass():
     assert 10 <= sum(burst) <= 18, "also after a pause, when there would be room for all"
 
 
-def test_a_limit_is_per_second_unless_told_otherwise():
+def test_limit_is_per_second_by_default():
     pipes = make(timing=Timing())
     for algorithm, admitted in ((TAILDROP, 30), (RED, 30), (SBT, 3)):
         name = b"%d" % algorithm
@@ -110,22 +110,22 @@ def test_a_limit_is_per_second_unless_told_otherwise():
 
 
 @pytest.mark.parametrize("algorithm", [TAILDROP, RED, SBT])
-def test_a_limit_of_nothing_lets_nothing_pass(algorithm):
+def test_limit_of_zero_admits_nothing(algorithm):
     pipes = make()
     assert {pipes.check(b"p", 0, algorithm, START + n * 100) for n in range(50)} == {REFUSED}
 
 
-def test_network_looks_at_what_waits_in_the_queues():
+def test_network_algorithm_limits_by_socket_queue_size():
     pipes = make()
-    assert pipes.check(b"p", 0, NETWORK, START) == ADMITTED  # nobody has looked yet
+    assert pipes.check(b"p", 0, NETWORK, START) == ADMITTED  # no sample has been taken yet
     pipe_view.sample(pipes, 0.0, 4_096, START)
     assert pipes.check(b"p", 4_096, NETWORK, START) == ADMITTED
     assert pipes.check(b"p", 4_095, NETWORK, START) == REFUSED
     assert pipe_view.listing(pipes, START) == [(b"p", NETWORK, 4_095, 2, 0, False)]
-    assert pipes.check(b"p", 4_095, NETWORK, START + 5_000) == ADMITTED  # that was long ago
+    assert pipes.check(b"p", 4_095, NETWORK, START + 5_000) == ADMITTED  # the sample is stale
 
 
-def test_feedback_refuses_the_share_it_is_told():
+def test_feedback_algorithm_rejects_at_the_given_drop_rate():
     pipes = make()
     pipe_view.sample(pipes, 0.9, 0, START)
     pipes.check(b"p", 50, FEEDBACK, START)
@@ -150,7 +150,7 @@ def test_limit_and_algorithm_may_change_between_two_checks():
 # -- the table ------------------------------------------------------------------------------------
 
 
-def test_a_pipe_whose_counts_are_past_makes_room_and_nothing_is_lost_by_it():
+def test_idle_pipe_is_evicted_without_losing_counts():
     pipes = make(capacity=8)
     assert pipe_view.declare(pipes, b"declared", 5, SBT, 0)
     for number in range(7):
@@ -166,11 +166,11 @@ def test_a_pipe_whose_counts_are_past_makes_room_and_nothing_is_lost_by_it():
     rates = {pipe.name: pipe.drop_rate for pipe in pipe_view.listing(pipes, later)}
     kept = {b"declared": 0, b"p3": 2_500}
     assert rates == kept | {b"new%d" % number: 0 for number in range(6)}
-    for number in range(1, 999):  # what is left of their names makes room as well
+    for number in range(1, 999):  # the tags of evicted pipes are reused as well
         assert pipes.check(b"%d" % number, 1, SBT, later + 4_000 * number) == ADMITTED
 
 
-def test_a_large_table_is_searched_for_room_a_part_at_a_time():
+def test_large_table_is_searched_for_a_free_slot_incrementally():
     pipes = make(capacity=129)
     for number in range(128):
         assert pipe_view.declare(pipes, b"%d" % number, 5, SBT, 0)
@@ -183,13 +183,13 @@ def test_a_large_table_is_searched_for_room_a_part_at_a_time():
 
 
 @pytest.mark.parametrize(("algorithm", "later"), [(SBT, 300), (SECOND, 300), (TAILDROP, 2_000)])
-def test_what_a_worker_with_a_later_look_at_the_clock_has_admitted_counts(algorithm, later):
+def test_admissions_with_a_later_timestamp_still_count(algorithm, later):
     pipes = make()
     asked = [pipes.check(b"p", 2, algorithm, START + ms) for ms in (later, 0, 0, later)]
     assert asked == [ADMITTED, ADMITTED, REFUSED, REFUSED]
 
 
-def test_unused_pipes_go():
+def test_unused_pipes_expire():
     pipes = make()
     pipe_view.declare(pipes, b"declared", 5, SBT, 0)
     for number in range(6):
@@ -203,8 +203,8 @@ def test_unused_pipes_go():
 
 @settings(max_examples=60)
 @given(st.lists(st.tuples(st.binary(max_size=90), st.integers(0, 9_000)), max_size=200))
-def test_the_table_is_a_dict(steps):
-    """Names of all kinds come and go; those that are in use are found again."""
+def test_pipe_table_behaves_like_a_dict(steps):
+    """Arbitrary names are added and evicted; names in use are always found."""
     pipes = make(capacity=16)
     now, used = START, {}
     for name, wait in steps:
@@ -223,7 +223,7 @@ def test_the_table_is_a_dict(steps):
             assert pipes.count == 0
 
 
-def test_a_long_name_is_kept_as_its_beginning_and_a_hash():
+def test_long_name_is_stored_as_prefix_and_hash():
     pipes = make()
     longest = b"n" * bounds.PIPE_NAME_BYTES
     for name in (longest, longest + b"a", longest + b"b"):
@@ -235,8 +235,8 @@ def test_a_long_name_is_kept_as_its_beginning_and_a_hash():
 
 
 @pytest.mark.parametrize("algorithm", [SBT, TAILDROP, RED])
-def test_counts_of_an_impossible_time_count_as_nothing(algorithm):
-    """What a stray store leaves must not close a pipe."""
+def test_counts_with_an_impossible_timestamp_are_ignored(algorithm):
+    """Corrupt counts must not block a pipe."""
     pipes = make()
     pipes.check(b"p", 1, algorithm, START)
     entry = pipes.find(b"p")
@@ -246,7 +246,7 @@ def test_counts_of_an_impossible_time_count_as_nothing(algorithm):
     assert pipes.check(b"p", 1, algorithm, START) == REFUSED
 
 
-def test_a_damaged_number_of_pipes_falls_no_lower_than_none():
+def test_corrupt_pipe_count_does_not_underflow():
     pipes = make(capacity=2)
     for name in (b"p", b"q"):
         assert pipes.check(name, 1, SBT, START) == ADMITTED
@@ -257,14 +257,14 @@ def test_a_damaged_number_of_pipes_falls_no_lower_than_none():
     assert [pipes.check(name, 1, SBT, later) for name in (b"r", b"s")] == [ADMITTED] * 2
 
 
-def test_files_are_laid_out_as_those_of_released_servers():
-    """Or an upgrade would refuse them, and begin with empty ones."""
+def test_file_layout_matches_released_versions():
+    """Otherwise an upgrade would reject the files and start with empty ones."""
     table = (100_000, 131_072, 1_024, 906, 4_096, 69_632, 603_392, 79_104, 610_304, 600)
     assert layout.plan_table(100_000, 600) == ((*table, *(0,) * 6), 59_985_920)
     assert pipe_layout.plan(1_000, Timing()) == (1_000, 2_048, 20_544, 896, 916_544)
 
 
-def test_a_file_comes_back(tmp_path):
+def test_pipes_survive_reopening_the_file(tmp_path):
     path, timing = str(tmp_path / "limits.table"), Timing(2_000, 1_000, 100, False, 90_000)
     pipes = Pipes.create(path, 8, timing, seed=7)
     pipes.check(b"p", 1, SBT, START)
@@ -274,7 +274,7 @@ def test_a_file_comes_back(tmp_path):
     assert again.check(b"p", 1, SBT, START) == REFUSED
 
 
-def test_a_second_ends_as_gradually_as_its_requests_may_have_come():
+def test_per_second_allowance_returns_gradually_within_a_slot():
     pipes = make()
     passed = [
         sum(pipes.check(b"p", 5, SECOND, START + ms) == ADMITTED for _ in range(9))
@@ -285,7 +285,7 @@ def test_a_second_ends_as_gradually_as_its_requests_may_have_come():
     assert sum(odd.check(b"p", 9, SECOND, 3_000 + ms) for ms in [0] * 9 + [999]) == 9
 
 
-def test_a_pipe_that_is_declared_again_has_what_was_said_last():
+def test_redeclared_pipe_uses_the_latest_parameters():
     pipes = make()
     for limit, algorithm in ((5, SBT), (7, RED)):
         assert pipe_view.declare(pipes, b"p", limit, algorithm, START)
@@ -293,7 +293,7 @@ def test_a_pipe_that_is_declared_again_has_what_was_said_last():
         assert pipe_view.listing(pipes, START, TAILDROP) == []
 
 
-def test_a_window_is_shown_slot_by_slot():
+def test_dump_lists_the_window_slot_by_slot():
     pipes = make()
     for ago, count in ((2_900, 5), (1_000, 1), (900, 2), (100, 3), (0, 4)):
         for _ in range(count):
@@ -303,7 +303,7 @@ def test_a_window_is_shown_slot_by_slot():
     assert dump.slots == [2, *[0] * 7, 3, 4]
 
 
-def test_impossible_tables_are_refused():
+def test_invalid_table_parameters_are_rejected():
     with pytest.raises(ShmError):
         make(capacity=0)
     for slots in (1, bounds.PIPE_SLOTS):
@@ -313,7 +313,7 @@ def test_impossible_tables_are_refused():
             make(timing=timing)
 
 
-def test_reset():
+def test_reset_clears_the_count_of_a_pipe():
     pipes = make()
     for name, algorithm in ((b"p", SBT), (b"q", TAILDROP), (b"r", RED)):
         assert pipes.check(name, 1, algorithm, START) == ADMITTED
@@ -323,13 +323,13 @@ def test_reset():
     assert not pipe_view.reset(pipes, b"unknown")
 
 
-def test_gains_are_kept_signed_and_broken():
+def test_gains_keep_their_sign_and_fraction():
     pipes = make()
     pipe_view.set_gains(pipes, Gains(-25.5, 0.000001, 4.1))
     assert pipe_view.gains(pipes) == Gains(-25.5, 0.000001, 4.1)
 
 
-def test_algorithms_have_names():
+def test_algorithms_are_looked_up_by_name():
     assert number_of("history") == number_of("SBT") == SBT
     with pytest.raises(ValueError, match="no algorithm LEAKY"):
         number_of("LEAKY")
@@ -344,18 +344,19 @@ def accept(pipes: Pipes, node: int, count: int, now: int, incarnation: int = 1) 
 
 
 @pytest.mark.parametrize("algorithm", [SBT, TAILDROP, RED])
-def test_what_other_nodes_admit_counts(algorithm):
+def test_peer_counts_count_against_the_limit(algorithm):
     pipes = make()
     assert accept(pipes, 2, 4, START)
     assert accept(pipes, 3, 1, START)
     assert sum(pipes.check(b"p", 10, algorithm, START) for _ in range(20)) == 5
-    assert accept(pipes, 2, 5, START)  # absolute: in the place of the 4
+    assert accept(pipes, 2, 5, START)  # counts are absolute, so this replaces the 4
     assert pipes.check(b"p", 10, algorithm, START) == REFUSED
     dump = pipe_view.dump(pipes, b"p", START)
     assert dump is not None
     assert (dump.pipe.counter, dump.remote) == (5, {2: 5, 3: 1})
     assert dump.slots == ([*[0] * 9, 5] if algorithm == SBT else [])
-    assert accept(pipes, 2, 1 << 16, START + 300)  # more than all may, and by a later clock
+    # above the total limit, and with a later timestamp
+    assert accept(pipes, 2, 1 << 16, START + 300)
     assert pipes.check(b"p", 60_000, algorithm, START) == REFUSED
 
 
@@ -369,7 +370,7 @@ def test_a_silent_node_is_forgotten_after_ten_seconds():
     assert dump.remote == {}
 
 
-def test_a_restarted_node_is_heard_and_its_past_is_not():
+def test_counts_from_before_a_peer_restart_are_ignored():
     pipes = make()
     assert accept(pipes, 2, 9, START, incarnation=5)
     assert accept(pipes, 2, 1, START, incarnation=6)
@@ -377,7 +378,7 @@ def test_a_restarted_node_is_heard_and_its_past_is_not():
     assert sum(pipes.check(b"p", 10, SBT, START) for _ in range(20)) == 9
 
 
-def test_a_pipe_that_only_other_nodes_use_stays():
+def test_pipe_used_only_by_peers_does_not_expire():
     pipes = make()
     accept(pipes, 2, 5, START)
     for minutes in range(30, 150, 30):
@@ -389,7 +390,7 @@ def test_a_pipe_that_only_other_nodes_use_stays():
     assert pipes.expire(START + 181 * 60_000) == 1
 
 
-def test_eight_nodes_and_no_more_until_one_is_silent():
+def test_ninth_peer_is_rejected_until_another_times_out():
     pipes = make()
     for node in range(2, 10):
         assert accept(pipes, node, 1, START + node * 100, incarnation=5)
@@ -400,7 +401,7 @@ def test_eight_nodes_and_no_more_until_one_is_silent():
     assert dump.remote == dict.fromkeys(range(4, 10), 1) | {99: 0xFFFF_FFFF}
 
 
-def test_own_counts_are_absolute_and_of_this_node_alone():
+def test_own_counts_are_absolute_and_exclude_peers():
     pipes = make()
     accept(pipes, 2, 4, START)
     for _ in range(3):
@@ -413,7 +414,7 @@ def test_own_counts_are_absolute_and_of_this_node_alone():
     assert pipe_view.own_counts(pipes, START + 8_900) == [(b"p", 1)], "the window is longer"
 
 
-def test_a_pipe_that_is_not_asked_is_not_looked_at():
+def test_idle_pipe_is_not_listed_as_busy():
     pipes = make()
     pipe_view.declare(pipes, b"quiet", 5, SBT, 0)
     pipes.check(b"busy", 5, SBT, START)
@@ -421,7 +422,7 @@ def test_a_pipe_that_is_not_asked_is_not_looked_at():
     assert pipes.busy(START + 60_000) == []
 
 
-def test_a_long_name_is_shortened_to_the_same_on_every_node():
+def test_long_name_is_shortened_identically_on_every_node():
     one, other = (Pipes.create(None, 8, TIMING, seed=seed) for seed in (1, 2))
     name = b"caller:" + b"x" * 200
     for pipes in (one, other):
@@ -433,7 +434,7 @@ def test_a_long_name_is_shortened_to_the_same_on_every_node():
     assert other.check(name, 5, SBT, START) == REFUSED
 
 
-def test_a_pipe_that_nobody_asked_for_here_is_not_made_for_another_node():
+def test_peer_count_does_not_create_a_pipe():
     pipes = make()
     assert not pipe_view.accept(pipes, b"theirs", 2, 1, 1, START)
     assert pipes.count == 0

@@ -19,7 +19,7 @@ from proxy.shm.worker_table import PLACES, WorkerCommand, WorkerPhase, WorkerTab
 from tests.shm.shm_family import deaths, run
 
 
-def test_a_row_is_claimed_beats_and_is_released():
+def test_row_claim_heartbeat_and_release():
     slots = ProcessTable.create(None, 4, 3)
     assert slots.live() == []
     slots.claim(2, 4242, "udp worker", 100, "1.0")
@@ -37,7 +37,7 @@ def test_a_row_is_claimed_beats_and_is_released():
     assert slots.total(0) == 5, "its successor goes on from there"
 
 
-def test_the_first_row_and_the_last_serve_and_a_name_may_be_cut_amidst_a_letter():
+def test_first_and_last_row_work_and_truncation_may_split_a_character():
     slots = ProcessTable.create(None, 2, 1)
     for row in range(2):
         slots.claim(row, 7 + row, "worker", 100, "1.0", "/" + "ü" * 20 + "x")
@@ -48,8 +48,8 @@ def test_the_first_row_and_the_last_serve_and_a_name_may_be_cut_amidst_a_letter(
         assert (slots.counters(1).get(0), slots.total(0)) == (value, value)
 
 
-def test_a_successor_knows_what_sockets_had_dropped_before():
-    """Less than nothing, where the kernel counts anew."""
+def test_socket_drop_baseline_is_stored_for_the_next_worker():
+    """The baseline is negative when the kernel's counter has restarted."""
     workers = WorkerTable.create()
     workers.enter(3, 1, WorkerCommand.SERVE)
     assert workers.drops(3) is None
@@ -60,7 +60,7 @@ def test_a_successor_knows_what_sockets_had_dropped_before():
     assert workers.drops(3) is None
 
 
-def test_who_comes_next_to_a_place_finds_nothing_of_the_last():
+def test_reused_worker_slot_has_no_state_of_the_previous_worker():
     workers = WorkerTable.create()
     workers.enter(3, 1, WorkerCommand.SERVE)
     workers.reach(3, WorkerPhase.DRAINING, live=90_000)
@@ -74,7 +74,7 @@ def test_who_comes_next_to_a_place_finds_nothing_of_the_last():
     assert (workers.live(3), workers.listeners(3)) == (0, 0)
 
 
-def test_who_serves_calls_and_who_keeps_some():
+def test_serving_and_draining_workers_are_listed():
     workers = WorkerTable.create()
     for place, order in enumerate(WorkerCommand):
         workers.enter(place, 1, order)
@@ -93,7 +93,7 @@ def test_who_serves_calls_and_who_keeps_some():
             workers.order(place, WorkerCommand.SERVE)
 
 
-def test_children_count_in_their_own_rows_and_anybody_sums():
+def test_per_process_counters_are_summed():
     slots = ProcessTable.create(None, 4, 3)
 
     def count(row: int) -> None:
@@ -122,7 +122,7 @@ def test_a_total_is_reset_without_touching_the_rows():
         slots.reset(0)
 
 
-def test_a_row_or_counter_that_is_not_there_is_an_error():
+def test_row_or_counter_out_of_range_raises():
     slots = ProcessTable.create(None, 2, 2)
     for access in (
         lambda: slots.counters(2),
@@ -139,7 +139,7 @@ def test_a_row_or_counter_that_is_not_there_is_an_error():
             access()
 
 
-def test_counters_go_on_in_a_further_file():
+def test_counters_continue_in_an_extension_file():
     slots, further = ProcessTable.create(None, 4, 2), ProcessTable.create(None, 4, 3)
     before = slots.counters(1)
     slots.further = further
@@ -161,7 +161,7 @@ def test_counters_go_on_in_a_further_file():
     assert slots.totals() == [1, 3, 0, 0, 9, 0]
 
 
-def test_the_first_run_by_the_clock_is_due_however_young_the_machine_is():
+def test_first_timed_run_is_due_regardless_of_uptime():
     runs = TimedRuns(NamedWords.create(None, 4), 3)
     began = []
     for now_ms in (5_000, 64_999, 65_000):
@@ -170,14 +170,14 @@ def test_the_first_run_by_the_clock_is_due_however_young_the_machine_is():
     assert began == [True, False, True]
 
 
-def test_the_gateway_that_nobody_has_asked_for_longest_gives_up_its_row():
+def test_least_recently_used_gateway_row_is_reused():
     for names in permutations((b"a", b"b", b"c")):
         table = GatewayTable.create(None, 3)
         rows = [table.claim(name, now_s) for now_s, name in enumerate(names, 1)]
         assert [table.claim(name, 9) for name in (b"new", b"newer")] == rows[:2]
 
 
-def test_whoever_dies_while_a_row_changes_hands_leaves_it_to_the_next_as_new():
+def test_crash_while_reassigning_a_gateway_row_leaves_no_stale_state():
     for kill in deaths(4):
         table = GatewayTable.create(None, 1)
         table.claim(b"old", 1), table.add_code(0, 503), table.put_time(0, REGISTERED_AS, 7)
@@ -192,7 +192,7 @@ def test_whoever_dies_while_a_row_changes_hands_leaves_it_to_the_next_as_new():
             wrong()
 
 
-def test_slots_in_a_file_come_back(tmp_path):
+def test_process_table_survives_reattaching(tmp_path):
     path = str(tmp_path / "slots")
     slots = ProcessTable.create(path, 2, 9, boot_id=b"boot")
     slots.counters(1).add(8, 3)
@@ -202,8 +202,8 @@ def test_slots_in_a_file_come_back(tmp_path):
     assert ProcessTable.attach(path).totals() == [0] * 8 + [3]
 
 
-def test_every_shard_has_a_worker_and_all_have_about_as_many():
-    """Also of others in their place; a copy stays as it is."""
+def test_shards_are_spread_evenly_over_the_workers():
+    """This also holds for replacement workers; an earlier copy is not affected."""
     shards = Shards.create(None, 2)
     before = shards.copy()
     for workers in ([0], [0, 1, 2], [5, 9, 70], [*range(64)]):
@@ -215,7 +215,7 @@ def test_every_shard_has_a_worker_and_all_have_about_as_many():
     assert [before.owner(shard) for shard in range(1024)] == [0, 1] * 512
 
 
-def test_a_shard_can_be_moved_and_comes_back_from_a_file(tmp_path):
+def test_moved_shard_survives_reopening_the_file(tmp_path):
     path = str(tmp_path / "shards")
     shards = Shards.create(path, 2)
     shards.move(7, 1000)
@@ -234,13 +234,13 @@ HIGHEST = 2**63 - 1
 
 
 def said(page: ClusterPage, tag: bytes) -> tuple[object, ...]:
-    """All that there is to know of a tag, and for whose phones node 3 acts by it."""
+    """Return the full state of a sharing tag, including whose contacts node 3 acts for."""
     acts = page.acts(tag), page.acts_for(tag, 3), page.acts_for(tag, 1)
     return page.has_tag(tag), page.epoch(tag), acts, page.horizon(tag)
 
 
-def test_a_tag_is_active_or_backup_under_its_epoch():
-    """What has none, or one that nobody configured, is for the node that has made it."""
+def test_sharing_tag_is_active_or_backup_per_epoch():
+    """A record with no tag or an unconfigured tag is handled by the node that created it."""
     page, changes, found = ClusterPage.create(None, 3, ("vip", "trunks"), grace_s=125), set(), []
     for epoch, active in ((0, False), (HIGHEST, True), (7, False)):
         if epoch:
@@ -261,7 +261,7 @@ def test_a_tag_is_active_or_backup_under_its_epoch():
             page.set_tag(tag, epoch, active=True)
 
 
-def test_what_is_old():
+def test_horizon_and_incarnation_round_trip():
     page = ClusterPage.create(None, 3)
     page.set_horizon(2**64 - 1, 2**63, 5)
     assert page.horizon() == (3, 5, 2**64 - 1)
@@ -270,7 +270,7 @@ def test_what_is_old():
     assert page.incarnation() == 1_800_000_000_000
 
 
-def test_each_cluster_is_synced_by_itself():
+def test_sync_state_is_per_cluster():
     page = ClusterPage.create(None, 1, clusters=(1, 65_535))
     page.set_synced(65_535, True)
     assert ClusterPage.over(page.arena, 1, (), (1, 65_535)).is_synced(65_535)
@@ -282,7 +282,7 @@ def test_each_cluster_is_synced_by_itself():
         page.set_synced(9, True)
 
 
-def test_there_is_room_for_so_many_and_no_more():
+def test_number_of_tags_and_clusters_is_limited():
     tags = [f"tag{number}" for number in range(CLUSTER_TAGS)]
     clusters = range(1, CLUSTERS + 1)
     page = ClusterPage.create(None, 1, tags, clusters)
@@ -299,7 +299,7 @@ def test_there_is_room_for_so_many_and_no_more():
         ClusterPage.create(None, 1, (), range(CLUSTERS + 1))
 
 
-def test_a_death_at_any_store_leaves_the_old_word_or_the_new():
+def test_crash_in_set_tag_leaves_the_old_or_the_new_state():
     page = ClusterPage.create(None, 1, ("vip",))
     page.set_tag(b"vip", 5, active=True)
     for kill in deaths(1):

@@ -1,4 +1,4 @@
-"""Members of profiles: one step each, exact under races, whole after a death at any store."""
+"""Dialog profile members: atomic updates, exact under races, consistent after any crash."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from proxy.shm.in_parts import in_parts
 from proxy.shm.profile_table import COUNT_AT, GROUP_BYTES, ProfileTable
 from tests.shm.shm_family import deaths, killed_at, together
 
-KEY = b"caller\0alice25"  # of the last stripe, and the last of 256 groups
+KEY = b"caller\0alice25"  # hashes to the last stripe and the last of 256 groups
 NOW = 1000
 
 
@@ -25,7 +25,7 @@ def did(number: int) -> bytes:
 
 
 def until_full(action: Callable[[int], bool]) -> int:
-    """How many fit."""
+    """Call `action` until the table is full; return the number of successful calls."""
     for number in range(1_000):
         try:
             assert action(number)
@@ -35,14 +35,14 @@ def until_full(action: Callable[[int], bool]) -> int:
 
 
 def patiently(action: Callable[..., bool], *arguments: object) -> bool:
-    """Try again while a holder of the lock is kept from running by a busy machine."""
+    """Call `action`, retrying on lock timeouts caused by a busy machine."""
     while True:
         with suppress(LockTimeout):
             return action(*arguments)
 
 
 def mend(table: ProfileTable) -> list[bytes]:
-    """What the sweep does, but for asking whether dialogs live; the keys of all members."""
+    """Run the sweep without checking that dialogs exist; return the keys of all members."""
     keys = []
     cursor = -1
     while cursor:
@@ -81,7 +81,7 @@ def test_join_leave_size():
     assert {row[1:] for row in chain(*parts)} == {(KEY, did(n), 7, NOW) for n in range(1, 6)}
 
 
-def test_a_damaged_count_falls_no_lower_than_nothing():
+def test_corrupt_count_does_not_underflow():
     table = ProfileTable.create(None, 10, 10)
     for number in range(2):
         assert table.join(KEY, did(number), 7, 2, NOW)
@@ -94,7 +94,7 @@ def test_a_damaged_count_falls_no_lower_than_nothing():
     assert table.join(KEY, did(2), 7, 2, NOW)
 
 
-def test_a_walk_over_empty_places_is_done_in_parts():
+def test_scan_over_empty_slots_is_incremental():
     table = ProfileTable.create(None, 10, 5_000)
     assert table.join(KEY, did(1), 7, 0, NOW)
     found, cursor, parts = [], 0, 0
@@ -106,7 +106,7 @@ def test_a_walk_over_empty_places_is_done_in_parts():
     assert parts == 9
 
 
-def test_a_limit_that_refuses_the_first_leaves_no_group():
+def test_rejected_first_member_creates_no_group():
     table = ProfileTable.create(None, 10, 10)
     assert table.accept(KEY, 2, 1, 3, NOW + 10, NOW)
     assert not table.join(KEY, did(1), 0, 3, NOW)
@@ -117,7 +117,7 @@ def test_a_limit_that_refuses_the_first_leaves_no_group():
 
 
 @pytest.mark.parametrize("silent", [2, 3])
-def test_a_node_counts_once_when_the_count_of_another_has_run_out(silent):
+def test_peer_is_counted_once_after_another_peer_count_expires(silent):
     table = ProfileTable.create(None, 10, 10)
     for node in (2, 3):
         assert table.accept(KEY, node, 1, 4, NOW + (10 if node == silent else 30), NOW)
@@ -129,7 +129,7 @@ def test_counts_of_other_nodes():
     table = ProfileTable.create(None, 10, 10)
     assert table.join(KEY, did(1), 0, 0, NOW)
     for node in range(2, 9):
-        for count in (99, node):  # the last one holds
+        for count in (99, node):  # the last count wins
             assert table.accept(KEY, node, 5, count, NOW + 10, NOW)
     assert table.size(KEY, NOW) == 1 + sum(range(2, 9))
     assert not table.accept(KEY, 9, 1, 1, NOW + 10, NOW), "room for seven others"
@@ -143,7 +143,7 @@ def test_counts_of_other_nodes():
     assert groups(table) == []
 
 
-def test_full_tables_refuse_and_keep_what_they_have():
+def test_full_table_rejects_additions_and_keeps_its_contents():
     table = ProfileTable.create(None, 10, 10)
     members = until_full(lambda number: table.join(b"all\0", did(number), 0, 0, NOW))
     assert table.size(b"all\0", NOW) == members == len(table.list_members(b"all\0"))
@@ -153,7 +153,7 @@ def test_full_tables_refuse_and_keep_what_they_have():
     assert len(groups(table)) == values
 
 
-def test_keys_are_told_apart_and_have_1_to_128_bytes():
+def test_colliding_keys_are_distinct_and_keys_have_1_to_128_bytes():
     table = ProfileTable.create(None, 256, 128, seed=7)
     assert (table.groups, table.members) == (256, 128)
     keys = [b"p\x00026765", b"p\x00047747", b"x" * 128]
@@ -170,14 +170,14 @@ def test_keys_are_told_apart_and_have_1_to_128_bytes():
 
 
 def by_place(names: Iterable[bytes], hash_of: Callable[[bytes], int], places: int) -> list[bytes]:
-    """One that wants each place but the last, and one that gets there from the first."""
+    """Return a name for each slot but the last, and one that probes from the first to the last."""
     wanting = [[] for _ in range(places)]
     for name in names:
         wanting[hash_of(name) % places].append(name)
     return [*(each[0] for each in wanting[:-1]), wanting[0][1]]
 
 
-def test_every_place_of_a_group_serves_and_is_swept():
+def test_every_group_slot_is_usable_and_swept():
     table = ProfileTable.create(None, 10, 512)
     keys = by_place((b"p\0%d" % number for number in range(4_000)), table.hash_of, 256)
     for key in keys:
@@ -191,7 +191,7 @@ def test_every_place_of_a_group_serves_and_is_swept():
     assert swept == [(100, 156), (200, 56), (0, 0)]
 
 
-def test_every_place_of_a_member_serves():
+def test_every_member_slot_is_usable():
     table, hash32, now = ProfileTable.create(None, 10, 10), 0xFFFF_FFFF, 1_800_000_000
     dids = by_place(map(did, range(2_000)), lambda each: fold(each, 255), 128)
     for each in dids * 2:
@@ -201,18 +201,18 @@ def test_every_place_of_a_member_serves():
     ]
     assert not any(map(table.mend_member, range(128))), "they are members"
     assert table.leave(KEY, dids[0], now)
-    assert table.join(b"other", dids[0], 0, 0, now)  # in the same place
+    assert table.join(b"other", dids[0], 0, 0, now)  # in the same slot
     assert [table.leave(KEY, each, now) for each in dids] == [False] + [True] * 127
 
 
-def test_a_group_goes_at_once_with_the_last_count_of_another_node():
+def test_group_is_removed_when_its_last_peer_count_drops_to_zero():
     table = ProfileTable.create(None, 10, 10)
     found = []
     for incarnation, count in ((6, 0), (6, 3), (6, 0), (1, 2)):
         assert table.accept(KEY, 2, incarnation, count, NOW + 10, NOW)
         found.append(groups(table))
     assert found == [[], [(KEY, 0, 3)], [], [(KEY, 0, 2)]]
-    for count in (4, 5):  # another in its place
+    for count in (4, 5):  # another peer reuses the entry
         assert table.accept(KEY, 3, 1, count, NOW + 20, NOW + 10)
     assert table.size(KEY, NOW + 10) == 5
 
@@ -231,7 +231,7 @@ OPERATIONS: dict[str, tuple[int, Callable[[ProfileTable], object]]] = {
 
 @pytest.mark.parametrize("swept", [False, True])
 @pytest.mark.parametrize("operation", OPERATIONS)
-def test_a_death_at_any_store_leaves_members_and_counts_that_agree(operation, swept):
+def test_crash_at_any_store_leaves_members_and_counts_consistent(operation, swept):
     before, act = OPERATIONS[operation]
     sizes = []
     for kill in deaths(2):
@@ -241,12 +241,12 @@ def test_a_death_at_any_store_leaves_members_and_counts_that_agree(operation, sw
         if operation == "a peer falls silent":
             table.accept(KEY, 2, 1, 4, NOW + 5, NOW)
         kill(act, table)
-        # The sweep finishes what was begun, though nobody else may come,
+        # The sweep completes an interrupted change even if no other process touches the group.
         if swept:
             mend(table)
             sizes_by_key = {key: count for key, count, _ in groups(table)}
             assert sizes_by_key.get(KEY, 0) == len(table.list_members(KEY))
-        # and whoever comes by finds it in order, whatever it was.
+        # Any later user of the group finds it consistent.
         table.join(KEY, did(50), 1, 0, NOW)
         own = {key: count for key, count, _ in groups(table)}
         assert own.get(KEY, 0) == len(table.list_members(KEY))
@@ -265,7 +265,7 @@ def test_a_death_at_any_store_leaves_members_and_counts_that_agree(operation, sw
     assert sizes in (sorted(sizes), sorted(sizes, reverse=True)), "a change was undone"
 
 
-def test_a_death_during_the_repair_is_repaired_in_turn():
+def test_crash_during_crash_repair_is_repaired_too():
     for first in range(3, 16, 4):
         for kill in deaths(2):
             table = ProfileTable.create(None, 10, 10)
@@ -278,8 +278,8 @@ def test_a_death_during_the_repair_is_repaired_in_turn():
 
 
 @pytest.mark.parametrize("limit", [1, 3, 10])
-def test_a_cap_admits_exactly_as_many_under_a_race(limit):
-    """Ten times as many as may come in, from four processes at once, a hundred times over."""
+def test_limit_is_exact_under_a_race(limit):
+    """Four concurrent processes offer ten times the limit, for each of 100 keys."""
     table, keys = ProfileTable.create(None, 1_000, 4_000), [b"trunk\0%d" % n for n in range(100)]
 
     def contend(which: int) -> int:
@@ -293,7 +293,7 @@ def test_a_cap_admits_exactly_as_many_under_a_race(limit):
     assert {table.size(key, NOW) for key in keys} == {limit}
 
 
-# -- Which numbers of members have changed since they were looked at last -------------------------
+# -- Member counts that changed since the last poll -----------------------------------------------
 
 
 BEGAN = 1_000
@@ -303,7 +303,7 @@ def numbered(number: int) -> bytes:
     return number.to_bytes(16, "little")
 
 
-def test_only_what_has_changed_is_told():
+def test_only_changed_counts_are_reported():
     table = ProfileTable.create(None, 256, 256)
     counts = GroupCounts(table)
     table.accept(b"p\0c", 2, 1, 7, BEGAN + 10, BEGAN)
@@ -324,7 +324,7 @@ def test_only_what_has_changed_is_told():
     assert counts.changed() == {b"p\0a": 0, alike: 1}, "as many, but somebody else's"
 
 
-def test_every_place_of_a_group_is_told():
+def test_changes_in_first_and_last_group_slot_are_reported():
     table, keys = ProfileTable.create(None, 16, 256), [b"p\0%d" % n for n in range(4_000)]
     by_place = {table.hash_of(key) % table.groups: key for key in keys}
     for place in (0, table.groups - 1):
@@ -332,7 +332,7 @@ def test_every_place_of_a_group_is_told():
     assert GroupCounts(table).changed() == {by_place[0]: 1, by_place[table.groups - 1]: 1}
 
 
-def test_whatever_happens_the_news_add_up():
+def test_reported_changes_match_a_model_under_random_operations():
     rng = random.Random(5)
     table = ProfileTable.create(None, 256, 1_024, seed=1)
     counts = GroupCounts(table)

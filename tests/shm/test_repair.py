@@ -1,4 +1,4 @@
-"""What a check of a table reports, and what the scavenger takes back."""
+"""Table consistency checks, and the slots that the scavenger reclaims."""
 
 from __future__ import annotations
 
@@ -34,14 +34,14 @@ def test_every_kind_of_table_can_be_checked(tmp_path, kind):
     table.close()
 
 
-def test_a_file_that_is_no_table_of_records_is_not_checked(tmp_path):
+def test_check_rejects_a_file_that_is_not_a_record_table(tmp_path):
     Shards.create(str(tmp_path / "shards"), 1)
     with pytest.raises(ShmError, match="holds something else"):
         check(str(tmp_path / "shards"))
 
 
 @pytest.mark.parametrize(("word", "value"), [(4, 0), (4, 2), (8, 2)])  # records, units
-def test_a_check_beside_a_server_names_a_stripe_that_counts_wrongly(table, word, value):
+def test_check_of_a_live_table_reports_a_miscounted_stripe(table, word, value):
     (key,) = colliding(table, 1, 63)
     put(table, key, b"record")
     table.arena.put_u32(table.stripe_at(63) + layout.BESIDE_LOCK + word, value)
@@ -49,7 +49,7 @@ def test_a_check_beside_a_server_names_a_stripe_that_counts_wrongly(table, word,
     put(table, key, None)
 
 
-def test_a_free_list_that_leads_to_a_smaller_slot_is_named_and_made_anew(table):
+def test_free_list_pointing_to_a_smaller_slot_is_reported_and_rebuilt(table):
     small, large = colliding(table, 2)
     put(table, small, b"small")
     free = slot_of(table, small) + 128
@@ -60,7 +60,7 @@ def test_a_free_list_that_leads_to_a_smaller_slot_is_named_and_made_anew(table):
     assert (examine(table).faults, table.read(large)) == ([], b"x" * 65_000)
 
 
-def test_slots_begin_only_where_a_sound_word_says_so(table):
+def test_slots_exist_only_in_pages_with_a_valid_descriptor(table):
     slabs, first, page = table.slabs, table.slabs.pages_at, layout.PAGE_BYTES
     put(table, *colliding(table, 1), bytes(100))
     word = table.arena.u32(slabs.table_at)
@@ -74,9 +74,9 @@ def test_slots_begin_only_where_a_sound_word_says_so(table):
         assert (slabs.slot_size(first), slabs.page_class(0)) == (0, -1)
 
 
-def test_what_dead_writers_have_claimed_is_found_and_taken_back_part_by_part(table):
+def test_slots_leaked_by_dead_writers_are_reclaimed_incrementally(table):
     table.arena.lock_wait_ns = 0
-    table.arena.put_u32(table.slabs.hint_at, 1)  # a page of nobody lies before them
+    table.arena.put_u32(table.slabs.hint_at, 1)  # leave an unassigned page before the leaked slots
     for hash32 in range(4):
         table.slabs.take(65_000, hash32, 0)
     pid = holding(lambda: table.acquire(3))
@@ -90,7 +90,7 @@ def test_what_dead_writers_have_claimed_is_found_and_taken_back_part_by_part(tab
 
 
 @pytest.mark.parametrize("link", [None, 0xFFFF_FFF0], ids=["to itself", "out of the file"])
-def test_the_scavenger_and_a_walk_get_past_a_broken_chain(table, link):
+def test_scavenger_and_scan_survive_a_broken_chain(table, link):
     (key,) = colliding(table, 1)
     put(table, key, b"record")
     table.slabs.take(100, 5, 0)
@@ -103,7 +103,7 @@ def test_the_scavenger_and_a_walk_get_past_a_broken_chain(table, link):
     assert table.scan(0, 99)[0] == ([(key, b"record")] if link else [])
 
 
-def test_a_walk_cuts_out_a_record_that_is_longer_than_its_slot(make_table):
+def test_scan_unlinks_a_record_longer_than_its_slot(make_table):
     table = make_table(2_048)  # two buckets to a stripe
     keys = colliding(table, 2, 1_029)
     for key in (*keys, *colliding(table, 1, 5)):
@@ -114,7 +114,7 @@ def test_a_walk_cuts_out_a_record_that_is_longer_than_its_slot(make_table):
     assert (table.count, examine(table).faults) == (2, [])
 
 
-def test_a_quick_count_that_is_too_low_is_put_right_by_the_scavenger(make_table):
+def test_scavenger_corrects_a_cached_record_count_that_is_too_low(make_table):
     table = make_table(3)
     put(table, b"alice", b"record")
     table.arena.put_u64(layout.OWN_WORDS + 8, 0)
@@ -122,7 +122,7 @@ def test_a_quick_count_that_is_too_low_is_put_right_by_the_scavenger(make_table)
     assert fill(table, b"record") == 2
 
 
-def test_empty_pages_go_back_only_when_none_is_left_and_not_from_under_the_living(make_table):
+def test_empty_pages_are_released_only_when_exhausted_and_unlocked(make_table):
     table = make_table(1_000)
     slabs = table.slabs
     for payload in (bytes(65_000), None):
@@ -140,14 +140,15 @@ def test_empty_pages_go_back_only_when_none_is_left_and_not_from_under_the_livin
     words = {table.arena.u32(slabs.table_at + 4 * page) for page in range(slabs.page_count)}
     assert ({word >> 8 & 0xFF for word in words if word}, table.repairs) == ({1}, 1)
     assert released == slabs.page_count - kept
-    table.arena.put_u32(slabs.hint_at, slabs.page_count)  # as by one who was looking just then
+    # simulate a concurrent search for a free page
+    table.arena.put_u32(slabs.hint_at, slabs.page_count)
     assert slabs.release_pages() == kept
     table.arena.put_u32(slabs.hint_at, slabs.page_count)
     assert slabs.release_pages() == 0
     put(table, b"alice", b"finds a page")
 
 
-def test_a_record_that_grows_leaves_larger_ones_their_last_slot(make_table):
+def test_growing_record_does_not_take_the_last_slot_of_a_larger_class(make_table):
     table = make_table(1_000)
     small = [b"small%d" % number for number in range(9)]
     for key in small:

@@ -1,4 +1,4 @@
-"""Lists that are published whole, or not at all."""
+"""The row page, whose lists are published atomically."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ NEW: list[list[bytes | None]] = [[b"example.org", b"attrs", b"1"], [b"", None, N
 
 
 @given(st.lists(st.lists(st.one_of(st.none(), st.binary(max_size=20)), max_size=5), max_size=9))
-def test_rows_come_back_as_they_went(rows):
+def test_rows_round_trip_through_pack(rows):
     assert list(unpacked(pack(rows))) == rows
 
 
@@ -39,7 +39,7 @@ def test_a_list_is_read_as_published(tmp_path):
     again.close()
 
 
-def test_what_does_not_fit_leaves_the_old_list():
+def test_oversized_list_is_rejected_and_the_old_one_kept():
     page = RowPage.create(None, 1, 60)
     page.publish(0, [[b"x" * 52]])
     with pytest.raises(ShmError, match="room is for 64"):
@@ -47,14 +47,14 @@ def test_what_does_not_fit_leaves_the_old_list():
     assert page.read(0) == (1, [[b"x" * 52]])
 
 
-def test_generations_begin_anew_in_the_other_half_and_never_with_none():
+def test_generation_wraps_to_the_other_half_and_skips_zero():
     page = RowPage.create(None, 1, 64)
     page.arena.put_u32(4096 + 48, 0xFFFF_FFFE)
     page.publish(0, OLD)
     assert page.read(0) == (1, OLD)
 
 
-def test_damage_is_noticed():
+def test_corruption_is_detected():
     page = RowPage.create(None, 1, 64)
     page.publish(0, OLD)
     at = 4096 + 64 + 80 + 16
@@ -64,13 +64,13 @@ def test_damage_is_noticed():
     assert page.read(0) is None
 
 
-def test_whoever_dies_while_publishing_leaves_the_old_list_or_the_new():
+def test_crash_while_publishing_leaves_the_old_or_the_new_list():
     for kill in deaths(5):
         page = RowPage.create(None, 1, 128)
         page.publish(0, OLD)
         kill(page.publish, 0, NEW)
         assert page.read(0) in ((1, OLD), (2, NEW))
-        for rows in (OLD, NEW):  # the lock is whole again
+        for rows in (OLD, NEW):  # the lock has been repaired
             page.publish(0, rows)
             found = page.read(0)
             assert found is not None

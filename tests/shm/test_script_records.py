@@ -1,4 +1,4 @@
-"""A worker is killed at each store while it changes a table of the policy; the others go on."""
+"""Crashes before each store while a worker changes a policy table; other workers continue."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ CHANGES = {
 
 
 @pytest.mark.parametrize("change", CHANGES)
-def test_a_death_leaves_the_old_value_or_the_new_one(tmp_path, change):
+def test_crash_leaves_the_old_or_the_new_value(tmp_path, change):
     act, old, new = CHANGES[change]
     key = "new" if old is None else "k"
     found = []

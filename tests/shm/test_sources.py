@@ -1,4 +1,4 @@
-"""The flood guard's table: who is counted, who is over, who is forgotten."""
+"""The flood-detection table: counting, banning and evicting source addresses."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def make(capacity: int = 64, density: int = 5) -> Sources:
 
 
 def colliding(sources: Sources, count: int) -> list[int]:
-    """Sources of one set: those that a full set displaces one another from."""
+    """Return `count` sources that hash to one set and so evict each other when it is full."""
     groups: dict[int, list[int]] = {}
     for number in range(1 << 32, (1 << 32) + 100_000):
         groups.setdefault(place(sources, number), []).append(number)
@@ -39,7 +39,7 @@ def place(sources: Sources, source: int) -> int:
         st.tuples(st.sampled_from(["192.0.2.1", "192.0.2.2", "2001:db8::1"]), st.integers(0, 300))
     )
 )
-def test_one_more_than_the_density_is_over_once(steps):
+def test_source_exceeding_the_density_is_reported_once(steps):
     sources, counts, now = make(), Counter(), START
     for address, wait in steps:
         now += wait
@@ -50,8 +50,8 @@ def test_one_more_than_the_density_is_over_once(steps):
 
 
 @pytest.mark.parametrize("unit", [1_000, 60_000])
-def test_a_ban_has_an_end_and_the_count_begins_anew(unit):
-    """Also where that is within the same unit of time."""
+def test_ban_expires_and_resets_the_count(unit):
+    """This holds even if the ban ends within the same time unit."""
     sources = Sources.create(None, 64, unit=unit, density=5)
     source = source_of("192.0.2.1")
     assert [sources.note(source, START) for _ in range(6)] == [GO_ON] * 5 + [OVER]
@@ -76,7 +76,7 @@ def test_a_ban_can_be_lifted():
     assert not sources.lift(source_of("192.0.2.99"), START)
 
 
-def test_a_full_set_forgets_whoever_is_worth_least():
+def test_full_set_evicts_the_least_active_source():
     sources = make()
     banned, busy, quiet, old, *others = colliding(sources, 12)
     sources.note(old, START - 1_000)
@@ -85,7 +85,7 @@ def test_a_full_set_forgets_whoever_is_worth_least():
         sources.note(busy, START)
     sources.note(banned, START)
     sources.ban(banned, START + 60_000)
-    # somebody of an earlier unit first, at no loss; then who sent least, again and again
+    # A source from an earlier time unit is evicted first, at no loss; then always the least active.
     assert sources.note(others[0], START) == GO_ON
     assert [sources.note(each, START) for each in others[1:]] == [DISPLACED] * 7
     assert sources.note(banned, START) == BANNED
@@ -94,7 +94,7 @@ def test_a_full_set_forgets_whoever_is_worth_least():
     assert sources.note(busy, START) == OVER
 
 
-def test_of_four_banned_sources_the_one_that_is_free_soonest_goes():
+def test_ban_that_expires_first_is_evicted():
     sources = make()
     *four, fifth, sixth = colliding(sources, 6)
     for number, source in enumerate(four):
@@ -107,8 +107,8 @@ def test_of_four_banned_sources_the_one_that_is_free_soonest_goes():
     assert sources.note(four[3], START) == DISPLACED
 
 
-def test_a_flood_from_forged_addresses_does_not_hide_a_real_one():
-    """A hundred thousand addresses, one datagram each; the flooder among them is found out."""
+def test_spoofed_flood_does_not_hide_a_real_flooder():
+    """The flooder is detected among 100,000 addresses that send one datagram each."""
     sources = make(capacity=256, density=50)
     flooder = source_of("192.0.2.1")
     verdicts = Counter()
@@ -119,7 +119,7 @@ def test_a_flood_from_forged_addresses_does_not_hide_a_real_one():
     assert verdicts[OVER] == 1
 
 
-def test_impossible_tables_are_refused():
+def test_invalid_table_parameters_are_rejected():
     for wrong in ({"unit": 0, "density": 1}, {"unit": 1, "density": 0}):
         with pytest.raises(ShmError):
             Sources.create(None, 64, **wrong)
@@ -127,7 +127,7 @@ def test_impossible_tables_are_refused():
         Sources.create(None, 0, unit=1, density=1)
 
 
-def test_who_takes_the_table_over_goes_on_counting():
+def test_inherited_table_keeps_its_counts():
     sources = Sources.create(None, 4_096, unit=1_000, density=300, seed=0x1234_5678_9ABC)
     source = source_of("192.0.2.1")
     assert {sources.note(source, START) for _ in range(300)} == {GO_ON}
@@ -135,15 +135,15 @@ def test_who_takes_the_table_over_goes_on_counting():
 
 
 @pytest.mark.parametrize("step", [1, 1 << 32], ids=["neighbours", "far apart"])
-def test_every_place_can_hold_a_ban(step):
+def test_every_slot_can_hold_a_ban(step):
     sources, first = make(capacity=128), source_of("2001:db8::")
     for number in range(1_000):
         assert sources.keep_out(first + step * number, START + 1 + number, START)
     assert len(sources.banned(START)) == 128
 
 
-def test_a_ban_from_elsewhere_displaces_who_sends_least_and_no_ban():
-    """Also on a machine that has only just started."""
+def test_external_ban_evicts_the_least_active_source_but_no_ban():
+    """This holds even right after boot."""
     sources = make(density=999)
     banned, busy, quiet, known, new = colliding(sources, 5)
     sources.keep_out(banned, 150, 0)

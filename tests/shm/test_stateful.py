@@ -1,4 +1,4 @@
-"""A table against a dict: any sequence of operations, restarts and deaths included."""
+"""A table compared with a dict under any sequence of operations, restarts and crashes."""
 
 from __future__ import annotations
 

@@ -1,7 +1,8 @@
-"""Writers and readers on the same few keys while children are killed at random moments.
+"""Stress test: writers and readers share a few keys while processes are killed at random.
 
-Every record says who wrote it, its number and its checksum, so that a torn one shows; every writer
-tells in a pipe what was committed, so that a lost one shows. SIPHERD_SHM_STORM: how many seconds.
+Every record carries its writer, a sequence number and a checksum, which exposes torn records. Every
+writer reports its commits through a pipe, which exposes lost ones. SIPHERD_SHM_STORM sets the
+duration in seconds.
 """
 
 from __future__ import annotations
@@ -36,7 +37,7 @@ def parse(payload: bytes) -> tuple[int, int]:
 
 
 def write(table: LocationTable, writer: int, start: int, pipe: int) -> None:
-    """Own one key in `writer`, in which numbers only rise; fight over all the others."""
+    """Write rising numbers to this writer's own key, and contend for the shared keys."""
     source = random.Random(start << 8 | writer)
     own = b"own key of %d" % writer
     number = start
@@ -77,7 +78,7 @@ def drain(pipe: int, last: int) -> int:
 
 def test_no_committed_record_is_lost_or_torn_under_kills(make_table):
     table = make_table(256)
-    table.arena.lock_wait_ns = 2_000_000_000  # on a loaded machine nobody gives up
+    table.arena.lock_wait_ns = 2_000_000_000  # avoid lock timeouts on a loaded machine
     source = random.Random(3)
     pipes = [os.pipe() for _ in range(3)]
     last = [0, 0, 0]
@@ -111,7 +112,7 @@ def test_no_committed_record_is_lost_or_torn_under_kills(make_table):
 
 
 def test_optimistic_commits_lose_no_update(make_table):
-    """Four processes count in one record; every True is one more."""
+    """Four processes increment one record; every successful commit adds one."""
     table = make_table(64)
     table.arena.lock_wait_ns = 5_000_000_000
     assert table.commit(b"counter", 0, b"0", 0, 0)
@@ -121,7 +122,7 @@ def test_optimistic_commits_lose_no_update(make_table):
         while done < 1500:
             payload, stamp = table.snapshot(b"counter")
             assert payload is not None
-            os.sched_yield()  # let the others come between
+            os.sched_yield()  # let the other processes interleave
             done += table.commit(b"counter", stamp, b"%d" % (int(payload) + 1), 0, 0)
 
     assert [wait(pid) for pid in [spawn(count) for _ in range(4)]] == [0] * 4
@@ -129,7 +130,7 @@ def test_optimistic_commits_lose_no_update(make_table):
     assert examine(table).leaked == scavenge(table, 1_000_000)
 
 
-def test_check_beside_busy_writers_finds_no_fault(make_table):
+def test_check_during_concurrent_writes_finds_no_error(make_table):
     table = make_table(256)
     table.arena.lock_wait_ns = 2_000_000_000
     sink = os.open(os.devnull, os.O_WRONLY)

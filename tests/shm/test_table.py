@@ -39,8 +39,8 @@ def restarted(table: LocationTable) -> LocationTable:
     return LocationTable.attach(table.arena.path)
 
 
-def test_a_record_from_its_first_commit_to_its_last(table):
-    """And so again: in the same slot it has another stamp."""
+def test_record_insert_update_and_delete(table):
+    """The cycle repeats; a reused slot gets a new stamp each time."""
     stamp, stamps = 0, set()
     for payload, expires_at, units in [(b"one", 50, 2), (b"two" * 300, 60, 3), (None, 0, 0)] * 300:
         assert table.commit(b"alice", stamp, payload, expires_at, units)
@@ -55,7 +55,7 @@ def test_a_record_from_its_first_commit_to_its_last(table):
     assert table.count == 0
 
 
-def test_keys_with_the_same_hash_are_two(table):
+def test_keys_with_the_same_hash_are_distinct(table):
     one, other = b"045212@example.com", b"057607@example.com"
     assert table.hash_of(one) == table.hash_of(other)
     for key in (one, other):
@@ -64,7 +64,7 @@ def test_keys_with_the_same_hash_are_two(table):
 
 
 @pytest.mark.parametrize("size", [0, 1, 83, 84, 300, 4096, 60_000, 65_536 - 40 - 5])
-def test_payloads_of_every_size_come_back(table, size):
+def test_payloads_of_every_size_round_trip(table, size):
     payload = os.urandom(size)
     put(table, b"alice", payload)
     assert table.snapshot(b"alice")[0] == payload
@@ -73,13 +73,13 @@ def test_payloads_of_every_size_come_back(table, size):
     assert table.used_bytes == table.slabs.pages_at + layout.PAGE_BYTES * (1 + (size > 32_768))
 
 
-def test_a_record_too_large_for_any_slot_is_refused(table):
+def test_record_too_large_for_any_slot_is_rejected(table):
     with pytest.raises(ShmError, match="exceeds 65536"):
         table.commit(b"alice", 0, bytes(65_536 - 40 - 4), 1, 1)
     assert examine(table).leaked == 0
 
 
-def test_a_full_table_keeps_what_it_has_and_still_takes_changes(make_table):
+def test_full_table_keeps_its_records_and_accepts_updates(make_table):
     table = make_table(10)
     for number in range(10):
         put(table, b"%d" % number, b"x")
@@ -87,7 +87,7 @@ def test_a_full_table_keeps_what_it_has_and_still_takes_changes(make_table):
         table.commit(b"eleventh", 0, b"x", 1, 1)
     put(table, b"3", b"changed")
     assert [table.snapshot(b"%d" % number)[0] for number in (2, 3)] == [b"x", b"changed"]
-    for kill in deaths(1):  # and what a dead process has counted is not believed
+    for kill in deaths(1):  # a count left by a crashed process is not trusted
         kill(put, table, b"3", None)
         scavenge(table, 1)
         with nullcontext() if table.snapshot(b"3")[0] is None else pytest.raises(TableFull):
@@ -100,7 +100,7 @@ def test_a_full_table_keeps_what_it_has_and_still_takes_changes(make_table):
 
 
 def fill(table: LocationTable, payload: bytes) -> int:
-    """Insert records of one payload until there is no room; how many went in."""
+    """Insert records with `payload` until the table is full; return how many were stored."""
     stored = 0
     while True:
         try:
@@ -123,7 +123,7 @@ def test_when_nothing_new_fits_every_record_can_still_be_replaced(make_table, si
 
 
 @pytest.mark.parametrize("restarts", [False, True])
-def test_pages_that_have_become_empty_serve_other_sizes(make_table, restarts):
+def test_empty_pages_are_reused_for_other_slot_sizes(make_table, restarts):
     table = make_table(1_000)
     for number in range(fill(table, bytes(30_000))):
         put(table, b"%d" % number, None)
@@ -140,7 +140,7 @@ def test_pages_that_have_become_empty_serve_other_sizes(make_table, restarts):
     assert (report.ok, report.leaked, table.count) == (True, 0, 901)
 
 
-def test_a_slot_of_a_page_given_anew_has_no_stamp_of_old(make_table):
+def test_slots_of_a_reassigned_page_do_not_reuse_stamps(make_table):
     table = make_table(1_000)
     stamps = set()
     for _ in range(5):
@@ -157,7 +157,7 @@ def test_a_slot_of_a_page_given_anew_has_no_stamp_of_old(make_table):
     assert len(stamps) == 5 * (stored + 20)
 
 
-def test_running_out_of_pages_keeps_what_there_is(make_table):
+def test_running_out_of_pages_keeps_existing_records(make_table):
     table = make_table(1000, bytes_per_record=1)
     stored = fill(table, bytes(30_000))
     assert stored >= 64 - layout.LISTS
@@ -172,7 +172,7 @@ def test_running_out_of_pages_keeps_what_there_is(make_table):
 
 
 def test_a_small_table_has_room_for_records_of_every_size(make_table):
-    """No size takes more pages than it needs while another has none."""
+    """No size class takes more pages than it needs while another class has none."""
     table = make_table(200)
     for size in layout.SLOT_SIZES[:26]:
         for number in range(8):
@@ -182,7 +182,7 @@ def test_a_small_table_has_room_for_records_of_every_size(make_table):
 
 
 @pytest.mark.parametrize("limit", [1, 7, 9_000])
-def test_every_way_through_a_table_meets_each_record_once(make_table, limit):
+def test_every_kind_of_scan_visits_each_record_once(make_table, limit):
     table = make_table(2_048)
     assert [*in_parts(table.scan, 9_000), *in_parts(partial(table.due, 99), 9_000)] == [[], []]
     names, last = (b"k%d" % number for number in range(30_000)), table.bucket_mask
@@ -198,7 +198,7 @@ def test_every_way_through_a_table_meets_each_record_once(make_table, limit):
         assert sorted(due) == sorted(keys[bucket] for bucket in range(last - now, last + 1))
 
 
-def test_a_part_of_a_walk_is_short_also_where_buckets_are_empty(make_table):
+def test_scan_step_is_short_even_over_empty_buckets(make_table):
     table = make_table(4_096)
     keys = colliding(table, 2, 0) + colliding(table, 1, 1)
     for key in keys:
@@ -213,7 +213,7 @@ def test_a_part_of_a_walk_is_short_also_where_buckets_are_empty(make_table):
         assert (found, 2 < cursor < 2_048) == ([], True)
 
 
-def test_each_kind_of_commit_says_where_it_was_noted(table):
+def test_each_kind_of_commit_reports_its_change_ring_position(table):
     table.note_changes(ChangeRing.create(), 5)
     noted = [table.changed_at]
     for payload in (b"one", b"two", None):
@@ -224,7 +224,7 @@ def test_each_kind_of_commit_says_where_it_was_noted(table):
     assert table.arena.u64(layout.OWN_WORDS + 32) == 1 << 40, "where earlier versions look"
 
 
-def test_the_earliest_record_is_found_amidst_its_bucket(table):
+def test_earliest_expiry_is_found_in_the_middle_of_a_chain(table):
     for key, expires_at in zip(colliding(table, 3), (9, 7, 8), strict=True):
         assert table.commit(key, 0, b"v", expires_at, 1)
     assert earliest(table, 0, 999) == (7, 0)
@@ -232,12 +232,12 @@ def test_the_earliest_record_is_found_amidst_its_bucket(table):
     assert earliest(table, 0, 999) == (0, 0), "what is damaged is swept at once"
 
 
-def test_a_table_comes_back_as_it_was_left(tmp_path):
+def test_table_survives_close_and_attach(tmp_path):
     path = str(tmp_path / "location")
     table = LocationTable.create(path, 1000, seed=3, boot_id=BOOT, created_at=5)
     for number in range(500):
         table.commit(b"k%d" % number, 0, b"v%d" % number, 100 + number, 2)
-    table.touch(0)  # in a word of its own
+    table.touch(0)  # stored in a separate header word
     table.close(clean=True)
     for boot, clean, same in (
         (BOOT, True, True),
@@ -256,7 +256,7 @@ def test_a_table_comes_back_as_it_was_left(tmp_path):
     assert header.epoch == 5, "how often it was opened"
 
 
-def test_after_a_power_cut_no_lock_is_held_and_every_stripe_counts_anew(make_table, tmp_path):
+def test_attach_after_power_failure_frees_locks_and_recounts_stripes(make_table, tmp_path):
     table = make_table(2_048)
     names, last = (b"k%d" % number for number in range(30_000)), table.bucket_mask
     keys = [key for key in names if table.hash_of(key) & last in (0, 1_023, last)][:9]
@@ -279,20 +279,20 @@ def test_after_a_power_cut_no_lock_is_held_and_every_stripe_counts_anew(make_tab
     again.close()
 
 
-def test_what_a_dead_writer_has_left_in_no_chain_is_given_back_by_a_start(make_table):
-    """Also the last slot of a page; and a full table is as full as its records make it."""
+def test_attach_reclaims_slots_left_unlinked_by_a_dead_writer(make_table):
+    """This includes the last slot of a page, and the record count is recomputed."""
     table = make_table(3)
     for key in (b"alice", b"bob", b"carol"):
         put(table, key, bytes(65_000))
     for key in (b"alice", b"bob"):
         table.arena.put_u32(table.bucket_at(table.hash_of(key)), 0)
-    table.arena.put_u64(layout.OWN_WORDS + 8, 0)  # the quick count of records
+    table.arena.put_u64(layout.OWN_WORDS + 8, 0)  # the cached record count
     again = restarted(table)
     assert again.loaded[:3] == (1, 0, 2)
     assert (fill(again, b"x"), examine(again).ok, examine(again).leaked) == (2, True, 0)
 
 
-def test_a_file_that_cannot_be_is_refused_with_a_sentence(tmp_path):
+def test_invalid_file_is_rejected_with_a_clear_error(tmp_path):
     with pytest.raises(ShmError, match="No such file"):
         LocationTable.attach(str(tmp_path / "absent"))
     with pytest.raises(ShmError, match="No such file"):
@@ -303,7 +303,7 @@ def test_a_file_that_cannot_be_is_refused_with_a_sentence(tmp_path):
     (tmp_path / "other").write_bytes(bytes(10_000))
     with pytest.raises(ShmError, match="not a sipherd shared file"):
         LocationTable.attach(str(tmp_path / "other"))
-    for capacity, each in ((0, 0), (1 << 20, 1 << 18)):  # a link reaches 128 GiB
+    for capacity, each in ((0, 0), (1 << 20, 1 << 18)):  # a link can address 128 GiB
         with pytest.raises(ShmError, match="not possible"):
             LocationTable.create(str(tmp_path / "none"), capacity, bytes_per_record=each)
     assert layout.plan_table(1 << 20, 1 << 17)[0][:2] == (1 << 20, 1 << 20)
@@ -322,7 +322,7 @@ def test_a_file_that_cannot_be_is_refused_with_a_sentence(tmp_path):
         (256, "damaged header"),
     ],
 )
-def test_a_header_that_does_not_match_is_refused(tmp_path, offset, sentence):
+def test_corrupt_header_is_rejected(tmp_path, offset, sentence):
     path = tmp_path / "location"
     LocationTable.create(str(path), 64).close(clean=True)
     with path.open("r+b") as file:
@@ -334,9 +334,9 @@ def test_a_header_that_does_not_match_is_refused(tmp_path, offset, sentence):
         LocationTable.attach(str(path))
 
 
-def test_a_file_of_another_kind_or_layout_is_refused(tmp_path):
+def test_file_of_another_kind_or_layout_is_rejected(tmp_path):
     sizes, size = layout.plan_table(64, 600)
-    odd = (*sizes[:3], 1, *sizes[4:])  # which this program would not plan
+    odd = (*sizes[:3], 1, *sizes[4:])  # a geometry that `plan_table` never produces
     larger, _ = layout.plan_table(64, 99_000)
     for name, kind, text, geometry, sentence in (
         ("size", b"location", layout.TABLE_LAYOUT, larger, "contradicts itself"),
@@ -351,7 +351,7 @@ def test_a_file_of_another_kind_or_layout_is_refused(tmp_path):
             LocationTable.attach(str(tmp_path / name))
 
 
-def test_a_truncated_or_grown_file_is_refused(tmp_path):
+def test_truncated_or_grown_file_is_rejected(tmp_path):
     for change in (-65_536, 4096):
         path = tmp_path / f"location{change}"
         LocationTable.create(str(path), 64).close()
@@ -360,7 +360,7 @@ def test_a_truncated_or_grown_file_is_refused(tmp_path):
             LocationTable.attach(str(path))
 
 
-def test_check_reads_a_table_beside_its_server_and_after_it(table):
+def test_check_works_on_live_and_closed_tables(table):
     path = table.arena.path
     for number in range(30):
         put(table, b"k%d" % number, b"v", units=2)
@@ -374,7 +374,7 @@ def test_check_reads_a_table_beside_its_server_and_after_it(table):
     assert Path(path).read_bytes() == before
 
 
-def test_check_names_a_key_that_is_there_twice(table):
+def test_check_reports_a_duplicate_key(table):
     keys = colliding(table, 2)
     for key in keys:
         put(table, key, b"payload")
@@ -385,7 +385,7 @@ def test_check_names_a_key_that_is_there_twice(table):
     assert examine(table).faults == [f"bucket 5: two records have the key {keys[0]!r}"]
 
 
-def test_check_comes_to_an_end_where_a_chain_or_a_list_has_none(table):
+def test_check_terminates_on_a_cyclic_chain_or_free_list(table):
     (key,) = colliding(table, 1)
     put(table, key, b"payload")
     live = table.slabs.follow(table.bucket_at(table.hash_of(key)))
@@ -396,7 +396,7 @@ def test_check_comes_to_an_end_where_a_chain_or_a_list_has_none(table):
     assert ends <= {*examine(table).faults}
 
 
-def test_a_free_list_that_leads_to_a_record_does_not_give_its_slot_away(table):
+def test_free_list_pointing_to_a_live_record_does_not_reuse_its_slot(table):
     keys = colliding(table, 2)
     put(table, keys[0], b"old")
     slot = table.arena.u32(table.bucket_at(table.hash_of(keys[0])))
@@ -408,10 +408,10 @@ def test_a_free_list_that_leads_to_a_record_does_not_give_its_slot_away(table):
     assert (report.ok, report.leaked, report.slots) == (True, 0, layout.PAGE_BYTES // 128)
 
 
-def test_what_was_scribbled_into_a_page_of_nobody_is_gone_after_a_start(table):
+def test_attach_clears_garbage_in_an_unassigned_page(table):
     table.arena.put(table.slabs.pages_at + layout.PAGE_BYTES - 999, b"x" * 999)
-    table.arena.put_u32(table.slabs.table_at, 0xFFFF)  # whose it is
-    table.arena.put_u32(table.slabs.hint_at, 0xFFFF)  # where to look for one
+    table.arena.put_u32(table.slabs.table_at, 0xFFFF)  # the page's owner
+    table.arena.put_u32(table.slabs.hint_at, 0xFFFF)  # the free-page hint
     again = restarted(table)
     assert again.arena.is_zero(again.slabs.pages_at, layout.PAGE_BYTES)
     put(again, b"alice", b"record")
@@ -420,11 +420,12 @@ def test_what_was_scribbled_into_a_page_of_nobody_is_gone_after_a_start(table):
 
 
 @pytest.mark.parametrize(("broken", "loaded"), [("a record", (4, 1, 1)), ("a link", (5, 0, 0))])
-def test_damage_costs_no_more_than_itself(tmp_path, broken, loaded):
+def test_corruption_loses_only_the_corrupt_record(tmp_path, broken, loaded):
     path = tmp_path / "location"
     table = LocationTable.create(str(path), 64, seed=7)
     values = {key: b"value of " + key for key in colliding(table, 5)}
-    for key, value in [*values.items(), *values.items()][:7]:  # no longer in the order of slots
+    # chain order now differs from slot order
+    for key, value in [*values.items(), *values.items()][:7]:
         put(table, key, value)
     data, hurt = bytearray(path.read_bytes()), [*values][2]
     if broken == "a record":
@@ -452,14 +453,14 @@ def test_every_damaged_record_is_counted(table, word):
     assert restarted(table).loaded[:3] == (1, 3, 3)
 
 
-def test_a_link_into_another_bucket_brings_no_record_there(table):
+def test_link_into_another_bucket_does_not_duplicate_the_record(table):
     (key,) = colliding(table, 1)
     put(table, key, b"record")
     table.arena.put_u32(table.bucket_at(6), table.arena.u32(table.bucket_at(5)))
     assert restarted(table).scan(0, 99) == ([(key, b"record")], 0)
 
 
-def test_records_that_are_found_again_do_not_make_up_for_others_that_are_lost(table):
+def test_recovered_records_do_not_offset_the_count_of_lost_ones(table):
     for key in [*colliding(table, 5), b"alice"]:
         put(table, key, b"record")
     table.arena.put_u32(table.bucket_at(5), 0xFFFFFFF0)
@@ -467,8 +468,8 @@ def test_records_that_are_found_again_do_not_make_up_for_others_that_are_lost(ta
     assert restarted(table).loaded[:3] == (5, 1, 1)
 
 
-def test_of_a_record_and_the_one_before_it_only_one_is_found_again(tmp_path):
-    """Its writer died before it gave the old slot back, and then the link to both was damaged."""
+def test_only_one_version_of_a_record_is_recovered(tmp_path):
+    """The writer died before freeing the old slot, and then the link to both was corrupted."""
     path = tmp_path / "location"
     table = LocationTable.create(str(path), 64, seed=7)
     alice, *others = colliding(table, 4)
@@ -485,8 +486,8 @@ def test_of_a_record_and_the_one_before_it_only_one_is_found_again(tmp_path):
     again.close()
 
 
-def test_after_a_crash_a_check_finds_no_fault_in_counts(tmp_path):
-    """They may be one step behind: the next start counts anew."""
+def test_check_tolerates_wrong_counts_after_a_crash(tmp_path):
+    """Counts may be one step behind; the next start recomputes them."""
     path = tmp_path / "location"
     for is_clean in (False, True):
         table = LocationTable.create(str(path), 64, seed=7)
@@ -498,13 +499,13 @@ def test_after_a_crash_a_check_finds_no_fault_in_counts(tmp_path):
         path.unlink()
 
 
-@pytest.mark.parametrize(("leads", "left"), [(32, b"old"), (0, None)])  # amidst a slot, to itself
+@pytest.mark.parametrize(("leads", "left"), [(32, b"old"), (0, None)])  # into a slot, or to itself
 @pytest.mark.parametrize(
     "reads",
     [LocationTable.read, LocationTable.expires_at, lambda table, _: table.due(0, 2_000, 9)[0]],
 )
-def test_a_link_that_breaks_while_the_table_is_in_use_is_cut(make_table, reads, leads, left):
-    """And who follows the changes compares all that may have been behind it."""
+def test_link_corrupted_at_run_time_is_cut(make_table, reads, leads, left):
+    """Readers of the change ring are told to resynchronize the whole stripe."""
     table = make_table(2_048)
     keys = colliding(table, 3, 2_000)
     for key in keys:
@@ -520,7 +521,7 @@ def test_a_link_that_breaks_while_the_table_is_in_use_is_cut(make_table, reads, 
     assert examine(table).ok
 
 
-def test_what_an_operator_reads_of_phones(table):
+def test_gauges_and_report_count_users_and_contacts(table):
     for key, units in ((b"alice", 2), (b"bob", 1), (b"gone", layout.NOBODY)):
         put(table, key, b"record", units)
     assert table.gauges() == (2, 3)
@@ -558,14 +559,14 @@ def test_a_hundred_thousand_phones_cost_at_most_600_bytes_each(tmp_path):
 # -- page ------------------------------------------------------------
 
 
-def test_a_page_is_read_after_each_of_many_writes():
+def test_page_returns_each_of_many_writes():
     page = Page.create()
     for number in range(1, 600):
         page.write(b"%d" % number)
         assert (page.serial, page.read()) == (number, b"%d" % number)
 
 
-def test_the_last_text_is_read():
+def test_page_returns_the_last_text_written():
     page = Page.create()
     assert page.read() == b""
     for text in (b"one", b"", b"x" * 28_656, b"three"):

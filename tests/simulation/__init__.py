@@ -1,1 +1,1 @@
-"""Whole clusters in one process, with every fault there is and no time at all."""
+"""Deterministic simulation of whole clusters in one process, with faults and virtual time."""

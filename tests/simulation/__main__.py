@@ -1,6 +1,6 @@
-"""`python -m tests.simulation --seeds 0:100000`: many clusters, until one of them breaks.
+"""`python -m tests.simulation --seeds 0:100000`: simulate clusters until one fails.
 
-A failing seed is run again with as few faults as it takes, and printed with the end of its trace.
+A failing seed is shrunk to the fewest faults and printed with the end of its trace.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ PROGRESS_S = 10
 
 
 def main() -> int:
-    """The command."""
+    """Parse the command line, run the seeds and return the number of failures."""
     parser = argparse.ArgumentParser(prog="python -m tests.simulation", description=__doc__)
     parser.add_argument("--seeds", default="0:300", help="the first seed, and the one to stop at")
     parser.add_argument("--mutation", choices=sorted(MUTATIONS), help="switch off a safeguard")
@@ -35,7 +35,7 @@ def main() -> int:
 
 
 def search(seeds: range, jobs: int, go_on: bool, lines: int) -> int:
-    """Run all; how many failed."""
+    """Run the seeds and return the number that failed."""
     began = told = time.monotonic()
     injected: Counter[str] = Counter()
     failed = done = events = 0
@@ -61,7 +61,7 @@ def search(seeds: range, jobs: int, go_on: bool, lines: int) -> int:
 
 
 def outcomes(seeds: Iterable[int], jobs: int) -> Iterator[Outcome]:
-    """The verdicts in the order of the seeds."""
+    """Yield the outcome of each seed, in order."""
     if jobs == 1:
         yield from map(run, seeds)
         return
@@ -70,7 +70,7 @@ def outcomes(seeds: Iterable[int], jobs: int) -> Iterator[Outcome]:
 
 
 def report(outcome: Outcome, lines: int) -> None:
-    """What is left of a failure when it is small."""
+    """Print a shrunk failure with its faults and the end of its trace."""
     print(f"\nseed {outcome.seed}, {outcome.nodes} nodes, trace {outcome.trace_sum}")
     print(f"{outcome.failure}\n\nwith these faults:")
     for fault in outcome.faults:
@@ -81,7 +81,7 @@ def report(outcome: Outcome, lines: int) -> None:
 
 
 def summary(done: int, failed: int, events: int, injected: Counter[str], seconds: float) -> None:
-    """What was done."""
+    """Print the totals of seeds, failures, events and injected faults."""
     print(f"\n{done} seeds, {failed} failed, {events} events, {seconds:.0f} s")
     for kind, count in sorted(injected.items()):
         print(f"  {count:>10} {kind}")

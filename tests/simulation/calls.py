@@ -1,4 +1,4 @@
-"""The life of a call as its record goes through it, without anybody who telephones."""
+"""Generates the successive records of a dialog without any SIP traffic."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ CALLEE = (b"to", b"sip:bob@192.0.2.2", b"", HERE, b"192.0.2.2:5060", b"")
 
 
 def next_record(before: bytes | None, way: float, version: int, node: int, did: bytes) -> bytes:
-    """What comes of a call next; `way`, from 0 to 1, says which way it takes."""
+    """Return a dialog's next record; `way`, from 0 to 1, selects the transition."""
     if before is None or is_buried(before):
         return _ringing(before, version, node, did)
     state = before[AT_STATE]
@@ -60,7 +60,7 @@ def next_record(before: bytes | None, way: float, version: int, node: int, did: 
 
 
 def _ringing(before: bytes | None, version: int, node: int, did: bytes) -> bytes:
-    """A new INVITE, later than the one whose place it takes."""
+    """Return the record of a new ringing call, created later than the one it replaces."""
     created = version >> 16
     if before is not None:
         created = max(created, get_u64(before, AT_CREATED) + 1)

@@ -1,4 +1,4 @@
-"""The faults of one run, drawn before it begins: a list that can be shortened until it is small."""
+"""The faults of one run, generated in advance as a list that can be shrunk."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ KINDS = (
 
 @dataclass(frozen=True)
 class Fault:
-    """One of them: from `at` until `until`, on a node or on the ways between two."""
+    """A fault that lasts from `at` to `until`, on a node or on the links between two."""
 
     kind: str
     at: int
@@ -43,7 +43,7 @@ class Fault:
 
 
 def draw(chance: Random, shape: Shape) -> list[Fault]:
-    """Faults for one run: every fourth run has few kinds, and many of them."""
+    """Generate the faults of one run. One run in four uses only three kinds."""
     kinds = list(KINDS) if chance.random() < 0.75 else chance.sample(KINDS, 3)
     nodes = range(1, shape.nodes + 1)
     duration = shape.ms(shape.faulty)

@@ -1,21 +1,21 @@
-"""What must hold in every simulated cluster.
+"""The invariants of every simulated cluster.
 
-    I1   when all is well again, all nodes hold the same
-    I2   nothing removed comes back, on any node, at any time
-    I3   what was accepted stays until it runs out, is replaced, or its only node is lost
-    I4   at one edge a higher CSeq has a higher version, and no version is given twice
-    I5   a replica is not dropped before it ran out on its owner's clock
-    I6   nobody holds what nobody made; a merge has one result in any order
-    I7   a node that claims a peer's changes up to a position has them
-    I8   a node that claims a whole snapshot has all that the donor had
-    I9   counts are the sum of the nodes' counts
-    I10  at most one node acts under an epoch of a tag, and epochs never fall
-    I11  backlog and frames under way stay within their bounds
+    I1   after all faults have ended, all nodes have the same data
+    I2   a removed record never reappears on any node
+    I3   an accepted record stays until it expires, is replaced, or its only node is lost
+    I4   on one edge node a higher CSeq has a higher version, and no version is issued twice
+    I5   a replica is not dropped before it has expired on its owner's clock
+    I6   every stored state was written by some node; merging is order-independent
+    I7   a node that acknowledges a peer's changes up to a position has them
+    I8   a node that acknowledges a complete snapshot has everything that the donor had
+    I9   cluster-wide counts are the sum of the nodes' counts
+    I10  at most one node is active per epoch of a sharing tag, and epochs never decrease
+    I11  the backlog and the frames in flight stay within their limits
     I12  workers never wait for replication
-    I13  nothing of an older incarnation is acted on
-    I14  a carrier never gets more calls than it takes, and in the end all its places can be filled
+    I13  frames from an older incarnation are never acted on
+    I14  a carrier's call limit is never exceeded, and all its channels are usable in the end
 
-The checks look at the tables and at what was promised, never into how the protocol got there.
+The checks use only the tables and the acknowledged writes, never protocol internals.
 """
 
 from __future__ import annotations
@@ -27,15 +27,15 @@ from tests.simulation.trunk import LIMITS
 
 Cut = dict[Part, State]
 GRACE_S = 5
-NOTHING: Rank = ()  # below every other
+NOTHING: Rank = ()  # lower than every other rank
 
 
 class Violation(AssertionError):
-    """An invariant does not hold; the text begins with its number."""
+    """A violated invariant. The message starts with its number."""
 
 
 class Invariants:
-    """Everything that was promised so far in one run."""
+    """Records all writes and acknowledgements of one run and checks the invariants."""
 
     def __init__(self, nodes: dict[int, Node]) -> None:
         self.nodes = nodes
@@ -43,25 +43,27 @@ class Invariants:
         self.issued: dict[Part, dict[Rank, list[State]]] = {}
         self.givers: dict[tuple[Part, Rank], int] = {}
         self.true_expiry: dict[tuple[Part, Rank], int] = {}
-        self.ran_out: set[tuple[int, Part, Rank]] = set()  # on which node, by its clock at a time
-        self.floor: dict[Part, Rank] = {}  # the least that must survive
+        # states that expired on a node, by its own clock
+        self.ran_out: set[tuple[int, Part, Rank]] = set()
+        self.floor: dict[Part, Rank] = {}  # the lowest rank that must survive
         self.highest: dict[int, dict[Part, State]] = {number: {} for number in nodes}
         self.cuts: dict[tuple[int, int, int], Cut] = {}
         self.cseqs: dict[tuple[int, Part], tuple[int, int]] = {}
         self.tag_actors: dict[int, int] = {}
         self.tags: dict[tuple[int, int, str], TagState] = {}
-        self.epochs: dict[tuple[int, int], int] = {}  # highest epoch a node heard of another
-        self.reached: dict[int, set[int]] = {}  # by a node, since it was started
-        self.doubted: set[bytes] = set()  # carriers that may have too many calls
-        self.log: dict[tuple[int, int], list[Cut]] = {}  # what each change of a node was
+        # highest epoch that a node has seen from a peer
+        self.epochs: dict[tuple[int, int], int] = {}
+        self.reached: dict[int, set[int]] = {}  # peers that a node has reached since it started
+        self.doubted: set[bytes] = set()  # carriers exempt from I14
+        self.log: dict[tuple[int, int], list[Cut]] = {}  # the state after each change of a node
 
-    # -- what happens ------------------------------------------------------------------------------
+    # -- events ------------------------------------------------------------------------------------
 
     def booted(self, node: Node, kept: bool) -> None:
-        """A node starts; with empty tables it has promised nothing any more."""
+        """Record a node's start. If its tables are empty, its earlier guarantees are void."""
         number = node.number
         self.reached[number] = set()
-        # A clock that went back while its node was away is held up by what the tables still have.
+        # If the clock went back while the node was down, only its remaining tables advance it.
         self.cseqs = {place: last for place, last in self.cseqs.items() if place[0] != number}
         self.epochs = {pair: e for pair, e in self.epochs.items() if pair[0] != number}
         if not kept:
@@ -72,7 +74,7 @@ class Invariants:
         node.store.watch = lambda *change: self.committed(node, *change)
 
     def _lower_floors(self, lost: dict[Part, State]) -> None:
-        """What only the lost tables held need not survive."""
+        """Lower the guarantees for states that only the lost tables had."""
         for part, state in lost.items():
             if self.floor.get(part, NOTHING) > state.rank:
                 continue
@@ -82,7 +84,7 @@ class Invariants:
     def committed(
         self, node: Node, table: int, key: bytes, old: bytes | None, new: bytes | None, why: str
     ) -> None:
-        """A record of a node changed: nothing goes back, nothing is made up, nothing ends early."""
+        """Check a changed record: no rollback, no invented state and no early expiry."""
         before = parts_of(table, key, old)
         after = parts_of(table, key, new)
         if why == "swept":
@@ -109,7 +111,7 @@ class Invariants:
 
     def _issue(self, part: Part, state: State, node: Node) -> None:
         states = self.issued.setdefault(part, {}).setdefault(state.rank, [])
-        # A node that lost its tables and whose clock went back may give a version once more.
+        # A node that lost its tables and whose clock went back may issue a version again.
         if states and self.givers[part, state.rank] == node.incarnation:
             raise Violation(f"I4 version {state.rank} of {part} was given twice")
         self.givers[part, state.rank] = node.incarnation
@@ -119,16 +121,17 @@ class Invariants:
             self.true_expiry[part, state.rank] = self.now + life_ms
 
     def _lives(self, node: Node, part: Part, state: State) -> bool:
-        """Whether it has not run out; a clock that went back makes nothing undone."""
+        """Return True if a state has not expired. Setting a clock back does not undo expiry."""
         if (node.number, part, state.rank) in self.ran_out:
             return False
         grace_s = 0 if state.origin == node.number else GRACE_S
         return state.expires == 0 or state.expires + grace_s > node.wall(self.now) // 1000
 
     def _swept(self, node: Node, part: Part, state: State) -> None:
-        """I5: a live record is never taken before it ran out on its owner's clock.
+        """Check I5: a live record is not swept before it has expired on its owner's clock.
 
-        On that clock as it was when the record was made, and as it is now: it may have been set.
+        Both that clock at the record's creation and its current value count, because it may have
+        been set.
         """
         expires_at = self.true_expiry.get((part, state.rank))
         if state.removed or expires_at is None:
@@ -141,21 +144,21 @@ class Invariants:
             raise Violation(f"I5 node {node.number} dropped {part} {early} ms too early")
 
     def registered(self, node: Node, part: Part, cseq: int, version: int) -> None:
-        """I4: at one edge, a higher CSeq has a higher version."""
+        """Check I4: on one edge node, a higher CSeq has a higher version."""
         last = self.cseqs.get((node.number, part))
         if last is not None and cseq > last[0] and version <= last[1]:
             raise Violation(f"I4 CSeq {cseq} of {part} got version {version} after {last}")
         self.cseqs[node.number, part] = (cseq, version)
 
-    # -- what the protocol says --------------------------------------------------------------------
+    # -- protocol events ---------------------------------------------------------------------------
 
     def noted(self, node: Node, table: int, key: bytes) -> None:
-        """A change has got its position in a node's stream."""
+        """Record a change that has been given a position in a node's replication stream."""
         state = parts_of(table, key, node.store.fetch(table, key))
         self.log[node.number, node.incarnation].append(state)
 
     def moved(self, node: Node, peer: int, epoch: int, before: int, after: int) -> None:
-        """I7: who says that it has a peer's changes up to a position has them."""
+        """Check I7: a node has all of a peer's changes up to the position that it acknowledges."""
         seen = self.highest[node.number]
         for position in range(before, after):
             for part, state in self.log[peer, epoch][position].items():
@@ -170,7 +173,7 @@ class Invariants:
         if held is not None and held.rank >= state.rank:
             return False
         if state.removed:
-            # A tombstone so old that it deletes nothing any more need not arrive.
+            # A tombstone too old to delete anything need not arrive.
             wall = node.wall(self.now)
             return state.version >= node.cluster.replication.tombstones_before(wall)
         return self._outlives(state)
@@ -179,16 +182,16 @@ class Invariants:
         return state.expires == 0 or 1000 * state.expires > EPOCH_WALL_MS + self.now + 8000
 
     def heard(self, node: Node, peer: int, epoch: int) -> None:
-        """I13: once a new incarnation was heard, nothing of an older one is acted on."""
+        """Check I13: after a newer incarnation was seen, an older one is not acted on."""
         highest = self.epochs.get((node.number, peer), 0)
         if epoch < highest:
             raise Violation(f"I13 node {node.number} acts on {peer}.{epoch} after {highest}")
         self.epochs[node.number, peer] = epoch
 
     def began_snapshot(self, donor: Node, peer: int, question: int) -> None:
-        """A donor begins: this is what the other must have in the end.
+        """Record a donor's state at the start of a snapshot, which the peer must end up with.
 
-        A question that is repeated may be served once more; what comes of it may be the first.
+        A retransmitted request may be served again, but the peer may use the first snapshot.
         """
         cut: Cut = {}
         for (table, key), body in donor.store.records.items():
@@ -196,14 +199,14 @@ class Invariants:
         self.cuts.setdefault((donor.number, peer, question), cut)
 
     def took_snapshot(self, node: Node, donor: int, question: int) -> None:
-        """I8: who says that a snapshot came whole has all that the donor had."""
+        """Check I8: a node that completes a snapshot has everything that the donor had."""
         seen = self.highest[node.number]
         for part, state in self.cuts.pop((donor, node.number, question), {}).items():
             if self._is_wanting(node, seen, part, state):
                 raise Violation(f"I8 node {node.number} took {donor}'s snapshot, lacks {state}")
 
     def looked_at(self, node: Node) -> None:
-        """I10 one actor per epoch of a tag; I11 nothing grows without bound."""
+        """Check I10 (one active node per tag epoch) and I11 (bounded backlog and window)."""
         cluster = node.cluster
         self.reached[node.number].update(p for p, link in cluster.links.items() if link.next_hop)
         for name in ("vip", "vip2"):
@@ -231,7 +234,7 @@ class Invariants:
                 raise Violation(f"I10 nodes {actor} and {node.number} act under epoch {tag.epoch}")
 
     def called(self, node: Node, name: bytes) -> None:
-        """I14, unless a node that has not heard all others since its start brings it one."""
+        """Check I14, unless a node that has not yet reached all its peers has routed a call."""
         if not self.reached[node.number].issuperset(node.cluster.links):
             self.doubted.add(name)
         if name in self.doubted:
@@ -240,10 +243,10 @@ class Invariants:
         if sum(calls.values()) > LIMITS[name]:
             raise Violation(f"I14 {name!r} takes {LIMITS[name]} calls and has {calls}")
 
-    # -- in the end --------------------------------------------------------------------------------
+    # -- final checks ------------------------------------------------------------------------------
 
     def differences(self, nodes: list[Node]) -> str:
-        """I1: what the nodes still disagree about, of what has not run out."""
+        """Check I1: describe the first unexpired state that differs between nodes, or return ""."""
         views = []
         for node in nodes:
             view = {}
@@ -262,7 +265,7 @@ class Invariants:
         return ""
 
     def missing(self, node: Node) -> str:
-        """I2, I3: of each part the newest state that was not lost with its node is there."""
+        """Check I2 and I3: describe the first surviving state that a node lacks, or return ""."""
         held: Cut = {}
         for (table, key), body in node.store.records.items():
             held |= parts_of(table, key, body)
@@ -274,7 +277,7 @@ class Invariants:
             if state is None and not due.removed and self._outlives(due):
                 return f"I3 {part} is gone from node {node.number}; it was {due}"
             if not due.removed and not self._outlives(due):
-                continue  # who never heard of it may have its predecessor
+                continue  # a node that never received it may have its predecessor
             if state is not None and state.rank < floor:
                 number = "I2" if due.removed else "I3"
                 return f"{number} node {node.number} has {state} of {part} and not {due}"

@@ -1,4 +1,4 @@
-"""Safeguards to switch off, one at a time: a simulator that passes without them sees nothing."""
+"""Mutations that each disable one safeguard, to show that the simulator detects it."""
 
 from __future__ import annotations
 
@@ -94,7 +94,7 @@ MUTATIONS: dict[str, list[Patch]] = {
 
 @contextmanager
 def switched_off(name: str) -> Iterator[None]:
-    """The program without one of its safeguards."""
+    """Disable one safeguard for the duration of the context."""
     kept = [(owner, method, owner.__dict__[method]) for owner, method, _ in MUTATIONS[name]]
     for owner, method, instead in MUTATIONS[name]:
         setattr(owner, method, instead)

@@ -1,4 +1,4 @@
-"""The network between simulated nodes: loses, repeats, delays, reorders, holds back, divides."""
+"""The simulated network, with loss, duplication, delay, reordering, stalls and partitions."""
 
 from __future__ import annotations
 
@@ -7,27 +7,27 @@ from dataclasses import dataclass, field
 from random import Random
 
 Deliver = Callable[[int, int, bytes], None]
-HELD_MOST = 400  # frames a clogged way keeps, as ZeroMQ's high-water mark would
+HELD_MOST = 400  # frames queued on a stalled link, like ZeroMQ's high-water mark
 
 
 @dataclass
 class Way:
-    """One direction between two nodes."""
+    """The fault state of one direction of a link between two nodes."""
 
     loss: float = 0.0
     repeat: float = 0.0
     corrupt: float = 0.0
     least_ms: int = 0
     most_ms: int = 1
-    late: float = 0.0  # share of frames that take far longer: reordering
-    cut: int = 0  # how many partitions lie across it
+    late: float = 0.0  # fraction of frames that are delayed enough to be reordered
+    cut: int = 0  # number of partitions that cut this link
     clogged: int = 0
     held: list[tuple[int, int, bytes]] = field(default_factory=list)
-    free_at: int = 0  # a way keeps the order of its frames unless it reorders
+    free_at: int = 0  # keeps frames in order unless they are reordered on purpose
 
 
 class Network:
-    """All ways; what becomes of a frame is drawn from one stream of chance."""
+    """All links between the nodes. One random generator decides the fate of every frame."""
 
     def __init__(
         self, nodes: list[int], late_ms: int, chance: Random, at: Callable[..., None]
@@ -40,7 +40,7 @@ class Network:
         self.deliver: Deliver = lambda source, target, data: None
 
     def send(self, now: int, source: int, target: int, data: bytes) -> None:
-        """A frame sets out."""
+        """Send a frame, applying the link's loss, corruption and duplication."""
         way = self.ways[source, target]
         if way.cut or (way.loss and self.chance.random() < way.loss):
             self.lost += 1
@@ -56,7 +56,7 @@ class Network:
             self._travel(now, way, source, target, data)
 
     def _damaged(self, data: bytes) -> bytes:
-        """One byte changed, or the end missing."""
+        """Return a frame with one byte changed or with its end cut off."""
         place = self.chance.randrange(len(data))
         if self.chance.random() < 0.2:
             return data[:place]
@@ -81,7 +81,7 @@ class Network:
         self.at(arrives, self.deliver, source, target, data)
 
     def release(self, now: int, way: Way) -> None:
-        """What a clogged way held comes through, perhaps in another order."""
+        """Deliver the frames queued on a stalled link, possibly reordered."""
         held, way.held = way.held, []
         if self.chance.random() < 0.5:
             self.chance.shuffle(held)
@@ -89,7 +89,7 @@ class Network:
             self.at(now + self.chance.randint(0, 40), self.deliver, source, target, data)
 
     def heal(self, now: int) -> None:
-        """All faults end."""
+        """End all network faults."""
         for way in self.ways.values():
             way.loss = way.repeat = way.late = way.corrupt = 0.0
             way.cut = way.clogged = 0

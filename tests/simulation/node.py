@@ -1,4 +1,4 @@
-"""A simulated node: a clock that may be wrong, tables that may be lost, and the real cluster."""
+"""A simulated node: the real cluster code with a skewable clock and losable tables."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ DID = Struct("<QIHH")
 
 
 class Node:
-    """One server of the cluster."""
+    """One simulated server of the cluster."""
 
     def __init__(self, settings: Settings, chance: Random) -> None:
         self.settings = settings
@@ -35,17 +35,17 @@ class Node:
         self.inbox: list[bytes] = []
         self.wakes_at = -1
         self.store = MemoryStore(RING)
-        self.edge = HybridClock()  # of the workers, which hear nothing from peers but records
+        self.edge = HybridClock()  # the workers' clock, which learns of peers only through records
         self.places = SimulatedPlaces()
         self.invites = 0
         self.cluster: Cluster
 
     def wall(self, now: int) -> int:
-        """What this node's clock on the wall shows."""
+        """Return this node's wall clock time in milliseconds."""
         return EPOCH_WALL_MS + now + self.skew_ms
 
     def boot(self, now: int, keep: bool) -> None:
-        """Start, with the tables as they were or with empty ones."""
+        """Start the node with its old tables if `keep` is true, otherwise with empty ones."""
         synced = keep and self.incarnation > 0 and self.cluster.comparison.baseline
         if not keep:
             self.store = MemoryStore(RING)
@@ -63,19 +63,19 @@ class Node:
             self.settings, self.store, clock, self.incarnation, synced, self.places
         )
 
-    # -- the edge: what workers do -----------------------------------------------------------------
+    # -- local writes, as made by workers ----------------------------------------------------------
 
     def register(self, aor: bytes, contact: bytes, cseq: int, life_s: int, now: int) -> int:
-        """A REGISTER with one contact; its version."""
+        """Register one contact and return the binding's version."""
         expires = self.wall(now) // 1000 + life_s if life_s else 0
         return self._bind(aor, contact, cseq, expires, 0, now)
 
     def unregister(self, aor: bytes, contact: bytes, cseq: int, now: int) -> int:
-        """A REGISTER that removes a contact, which may have been heard of elsewhere only."""
+        """Remove a contact, which may be known only on another node; return the version."""
         return self._bind(aor, contact, cseq, 1, REMOVED, now)
 
     def unregister_all(self, aor: bytes, now: int) -> int:
-        """`Contact: *`: whatever is registered here or elsewhere."""
+        """Remove all of an AoR's bindings on any node, like `Contact: *`; return the version."""
         return self._bind(aor, ALL_CONTACTS, 0, 1, REMOVED, now)
 
     def _bindings(self, aor: bytes) -> list[Binding]:
@@ -97,11 +97,11 @@ class Node:
         return fresh.version
 
     def write_bindings(self, aor: bytes, others: list[Binding], fresh: Binding) -> None:
-        """Commit a record: the seam where a mutation loses tombstones."""
+        """Commit a location record. A mutation overrides this to drop tombstones."""
         self.store.commit(LOCATION, aor, encode([*others, fresh]), "edge")
 
     def change_call(self, key: bytes, now: int) -> int:
-        """An INVITE comes, is answered, changes, ends, has its record written; the version."""
+        """Advance a dialog to its next state and return the new version."""
         body = self.store.fetch(DIALOGS, key)
         version = self._next_version(DIALOGS, body, now)
         self.invites += 1
@@ -111,11 +111,11 @@ class Node:
         return version
 
     def write_call(self, key: bytes, body: bytes) -> None:
-        """Commit a record: another such seam."""
+        """Commit a dialog record. A mutation overrides this to drop tombstones."""
         self.store.commit(DIALOGS, key, body, "edge")
 
     def change_destination(self, key: bytes, now: int) -> int:
-        """A gateway has another state, or is none any more; the version."""
+        """Change or remove a gateway's state and return the new version."""
         body = self.store.fetch(DESTINATIONS, key)
         version = self._next_version(DESTINATIONS, body, now)
         if body is not None and merge.payload_of(body) is not None and self.chance.random() < 0.3:
@@ -126,7 +126,7 @@ class Node:
         return version
 
     def write_destination(self, key: bytes, body: bytes) -> None:
-        """Commit a record: the last such seam."""
+        """Commit a gateway record. A mutation overrides this to drop tombstones."""
         self.store.commit(DESTINATIONS, key, body, "edge")
 
     def _next_version(self, table: int, body: bytes | None, now: int) -> int:
@@ -134,7 +134,7 @@ class Node:
         return self.edge.tick(self.wall(now), floor)
 
     def sweep(self, now: int) -> None:
-        """The timekeeper: what ran out goes, and so do tombstones that nobody needs."""
+        """Remove expired records and unneeded tombstones, as the timekeeper does."""
         replication = self.cluster.replication
         horizon = replication.horizon(self.wall(now))
         settled = horizon._replace(before=replication.settled_before())

@@ -1,4 +1,4 @@
-"""What the checks see of a record: its parts, each with the state it is in."""
+"""Splits records into independently versioned parts for the invariant checks."""
 
 from __future__ import annotations
 
@@ -14,12 +14,12 @@ from proxy.registrar.layout import ALL_CONTACTS, REMOVED
 from proxy.shm.words import get_u16, get_u64
 from tests.simulation.store import CONTACTS, DIALOGS, LOCATION
 
-Part = tuple[int, bytes, bytes]  # table, key, what names it within the record
-Rank = tuple[int | bytes, ...]  # of two states of a part the one of the higher rank wins
+Part = tuple[int, bytes, bytes]  # table, key, name within the record
+Rank = tuple[int | bytes, ...]  # the state with the higher rank wins
 
 
 class State(NamedTuple):
-    """What a part is at a moment."""
+    """The state of one part of a record."""
 
     rank: Rank
     removed: bool
@@ -30,7 +30,7 @@ class State(NamedTuple):
 
 @lru_cache(maxsize=20_000)
 def parts_of(table: int, key: bytes, body: bytes | None) -> dict[Part, State]:
-    """The parts of a record, to be read only: what was asked before is answered from memory."""
+    """Return the parts of a record. The result is cached and must not be modified."""
     if body is None:
         return {}
     if table == LOCATION:
@@ -39,7 +39,7 @@ def parts_of(table: int, key: bytes, body: bytes | None) -> dict[Part, State]:
 
 
 def _bindings(key: bytes, bindings: list[Binding]) -> dict[Part, State]:
-    """A tombstone of all is one of each that is not there."""
+    """Return a location record's parts. A wildcard tombstone covers every absent contact."""
     found = {(LOCATION, key, one.contact): _binding(one) for one in bindings}
     everything = found.get((LOCATION, key, ALL_CONTACTS))
     if everything is not None:

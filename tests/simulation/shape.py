@@ -1,6 +1,6 @@
-"""How large a run is: many are short and small, so that there can be very many; some are not.
+"""The size of a simulation run. Most runs are short and small, so that many can be run.
 
-In a short run all times are a third as long, those of the protocol and those of the faults alike.
+In a short run, protocol timers and fault durations are both scaled to a third.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from random import Random
 
 from proxy.cluster.settings import Pace
 
-# Shorter than a real cluster's, so that a run meets every deadline.
+# Shorter than in a real cluster, so that every timeout occurs in a run.
 PACE = Pace(
     beat=250,
     silence=1_500,
@@ -35,32 +35,32 @@ BRIEF = 333
 
 @dataclass(frozen=True)
 class Shape:
-    """What is drawn of a run before anything else."""
+    """The size parameters of a run, which are chosen first."""
 
     nodes: int
-    second: int  # milliseconds that what is called a second here takes
-    faulty: int  # such milliseconds under faults
+    second: int  # simulated milliseconds per nominal second
+    faulty: int  # duration of the fault phase in nominal milliseconds
     least_faults: int
     most_faults: int
 
     def ms(self, milliseconds: float) -> int:
-        """A time of a full run in this one."""
+        """Scale a duration from a full-length run to this run."""
         return int(milliseconds * self.second) // FULL
 
     @property
     def pace(self) -> Pace:
-        """The protocol's times."""
+        """The protocol timers, scaled to this run."""
         if self.second == FULL:
             return PACE
         times = {
             name: self.ms(getattr(PACE, name)) for name in Pace.__slots__ if not name.endswith("_s")
         }
-        # Tombstones go as soon as every node has them, as they do in a crowded table.
+        # Remove tombstones as soon as every node has them, as in a nearly full table.
         return Pace(**times, tombstone_least_s=0, longest_life_s=0)
 
 
 def draw(chance: Random) -> Shape:
-    """The shape of one run."""
+    """Choose the size of one run at random."""
     size = chance.random()
     if size < 0.60:
         return Shape(chance.choice((2, 2, 2, 3)), BRIEF, 3_000, 1, 5)

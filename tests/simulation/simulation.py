@@ -1,7 +1,7 @@
-"""One run: a seed in, a verdict out. The same seed always gives the same trace.
+"""One simulation run. The same seed always produces the same trace and outcome.
 
-First come faults, and nothing may be broken by them. Then all faults end, and within ten seconds
-every node has to be synced and to hold the same.
+During the fault phase no invariant may be violated. Then all faults end, and within ten seconds all
+nodes must be synced and have the same data.
 """
 
 from __future__ import annotations
@@ -27,14 +27,14 @@ from tests.simulation.trunk import LIMITS
 from tests.simulation.workload import Workload
 
 HEALED_MS = 10_000
-WRITING_MS = 1_500  # of the healed phase: snapshots have to end under writes
+WRITING_MS = 1_500  # writes continue after healing, so that snapshots finish under load
 LOOK_MS = 500
-INBOX = 1_000  # frames that wait for a node that stands still
+INBOX = 1_000  # frames queued for a paused node
 
 
 @dataclass
 class Outcome:
-    """What came of a run."""
+    """The result of a simulation run."""
 
     seed: int
     nodes: int
@@ -42,15 +42,15 @@ class Outcome:
     trace_sum: str = ""
     faults: list[faults.Fault] = field(default_factory=list)
     injected: Counter[str] = field(default_factory=Counter)
-    met: Counter[str] = field(default_factory=Counter)  # what the nodes counted
+    met: Counter[str] = field(default_factory=Counter)  # the nodes' own counters
     trace: list[str] = field(default_factory=list)
     events: int = 0
 
 
 class Simulation:
-    """A cluster under one seed; `without` are the faults to leave out, by number.
+    """A cluster simulated from one seed; `without` lists the indexes of faults to omit.
 
-    The shape and the faults may be given instead.
+    `given` supplies the shape and the faults instead of generating them.
     """
 
     def __init__(
@@ -97,30 +97,30 @@ class Simulation:
     # -- time --------------------------------------------------------------------------------------
 
     def at(self, when: int, call: Callable[..., None], *arguments: object) -> None:
-        """Call later, or in this millisecond."""
+        """Schedule a call for time `when`, or for now if that has passed."""
         self.queue.setdefault(max(when, self.now), []).append((call, arguments))
 
     def run_until(self, end: int) -> None:
-        """Everything that is due before `end`."""
+        """Run all events that are due before `end`."""
         for now in range(self.now, end):
             calls = self.queue.get(now)
             if calls is None:
                 continue
             self.now = self.invariants.now = now
-            for call, arguments in calls:  # it may grow meanwhile
+            for call, arguments in calls:  # the list may grow during the loop
                 call(*arguments)
             self.handled += len(calls)
             del self.queue[now]
         self.now = self.invariants.now = end
 
     def say(self, form: str, *values: object) -> None:
-        """One line of the trace."""
+        """Add a line to the trace."""
         self.trace.say(self.now, form, *values)
 
     # -- nodes -------------------------------------------------------------------------------------
 
     def boot(self, node: Node, keep: bool) -> None:
-        """A node starts or starts again."""
+        """Start or restart a node."""
         self.say("boot {} {}", node.number, "kept" if keep else "empty")
         self._tally(node)
         node.boot(self.now, keep)
@@ -130,13 +130,13 @@ class Simulation:
         self.wake(node, self.now)
 
     def _tally(self, node: Node) -> None:
-        """What an incarnation went through."""
+        """Add the counters of a node's current incarnation to the totals."""
         if node.incarnation:
             for name, count in node.cluster.wire.tallies.items():
                 self.met[name] += count
 
     def _observe(self, node: Node) -> None:
-        """Let the checks see what the cluster does."""
+        """Hook a node's cluster code so that the invariant checks see its events."""
         cluster = node.cluster
         replication = cluster.replication
         extend = replication.backlog.extend
@@ -188,7 +188,7 @@ class Simulation:
         )
 
     def wake(self, node: Node, when: int) -> None:
-        """See to it that a node looks at its frames and its timers at `when` at the latest."""
+        """Schedule a node to process its frames and timers no later than `when`."""
         when = max(when + node.slow_ms, self.now, node.paused_until)
         if node.alive and (node.wakes_at < 0 or when < node.wakes_at):
             node.wakes_at = when
@@ -219,7 +219,7 @@ class Simulation:
         self.wake(node, max(again, self.now + 1))
 
     def deliver(self, source: int, target: int, data: bytes) -> None:
-        """A frame arrives, if there is anybody to take it."""
+        """Deliver a frame to a node if it is running and its inbox has space."""
         self.trace.frame(self.now, source, target, data)
         node = self.nodes[target]
         if node.alive and len(node.inbox) < INBOX:
@@ -229,7 +229,7 @@ class Simulation:
     # -- faults ------------------------------------------------------------------------------------
 
     def inject(self, fault: faults.Fault) -> None:
-        """A fault begins; its end is put on the queue."""
+        """Start a fault and schedule its end."""
         self.say("fault {}", fault)
         self.injected[fault.kind] += 1
         node = self.nodes[fault.node]
@@ -259,7 +259,7 @@ class Simulation:
             case "skew":
                 node.skew_ms = ms(4_000 * fault.size - 2_000)
             case "far-skew":
-                node.skew_ms = ms(3_500 + 2_000 * fault.size)  # more than a peer may lead
+                node.skew_ms = ms(3_500 + 2_000 * fault.size)  # more than the allowed clock lead
                 self.at(fault.until, setattr, node, "skew_ms", 0)
             case "corrupt":
                 there.corrupt = 0.3 * fault.size
@@ -301,7 +301,7 @@ class Simulation:
             self.boot(node, keep)
 
     def heal(self) -> None:
-        """All faults end."""
+        """End all faults and restart any crashed nodes."""
         self.say("heal")
         self.network.heal(self.now)
         for node in self.nodes.values():
@@ -313,7 +313,7 @@ class Simulation:
     # -- the run -----------------------------------------------------------------------------------
 
     def run(self) -> Outcome:
-        """Both phases, and the verdict."""
+        """Run the fault phase and the recovery phase, and return the outcome."""
         outcome = Outcome(self.seed, len(self.nodes), faults=self.faults)
         try:
             self._run()
@@ -353,7 +353,7 @@ class Simulation:
                 raise Violation(f"liveness: {why}")
 
     def unsettled(self) -> str:
-        """What is not as it should be once all is well; empty when all is."""
+        """Describe why the cluster has not converged, or return "" if it has."""
         nodes = list(self.nodes.values())
         for node in nodes:
             if not node.cluster.comparison.is_synced():
@@ -366,7 +366,7 @@ class Simulation:
         )
 
     def _places(self) -> str:
-        """Whether all places on all gateways can be filled, and none twice."""
+        """Check that each gateway's quotas add up to its limit; return a message or ""."""
         for name, limit in LIMITS.items():
             shares = {number: node.places.shares[name] for number, node in self.nodes.items()}
             if sum(shares.values()) != limit:
@@ -395,9 +395,9 @@ class Simulation:
 
 
 def run(seed: int, without: frozenset[int] = frozenset()) -> Outcome:
-    """The whole run of a seed."""
+    """Run the simulation for a seed and return the outcome."""
     paused = gc.isenabled()
-    gc.disable()  # a run is short, and half its time would go into looking for cycles
+    gc.disable()  # a run is short, and garbage collection would take half of its time
     try:
         return Simulation(seed, without).run()
     finally:
@@ -406,7 +406,7 @@ def run(seed: int, without: frozenset[int] = frozenset()) -> Outcome:
 
 
 def shrink(outcome: Outcome) -> Outcome:
-    """The same failure with as few faults as it takes, leaving out one after the other."""
+    """Minimise a failing run by omitting its faults one at a time."""
     total = len(outcome.faults)
     without: frozenset[int] = frozenset()
     for index in range(total):

@@ -1,4 +1,4 @@
-"""A node's tables as the simulator has them: dictionaries, and a change ring that overruns."""
+"""A simulated node's tables: dictionaries and a change ring that can overrun."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from proxy.versions.record_codec import RecordCodec, joined
 LOCATION = 1
 DIALOGS = 2
 DESTINATIONS = 3
-LATER = 4  # one that earlier versions lack
+LATER = 4  # a table that older versions do not have
 CONTACTS = [b"sip:phone%d@192.0.2.%d" % (number, number) for number in range(1, 4)]
 FORMS: dict[int, RecordCodec] = {
     LOCATION: BindingsCodec(),
@@ -26,7 +26,7 @@ FORMS: dict[int, RecordCodec] = {
 
 
 class MemoryStore:
-    """What adapters do for real tables."""
+    """An in-memory implementation of the replication store interface."""
 
     def __init__(self, ring: int) -> None:
         self.forms = FORMS
@@ -40,7 +40,7 @@ class MemoryStore:
         self.hidden: set[int] = set()
 
     def commit(self, table: int, key: bytes, body: bytes | None, why: str) -> None:
-        """Replace or remove a record and note it."""
+        """Replace or remove a record and add the change to the ring."""
         old = self.records.get((table, key))
         if body is None:
             self.records.pop((table, key), None)

@@ -1,4 +1,4 @@
-"""Calls whose every message reaches one of two nodes by chance, which tell each other late."""
+"""Anycast calls in which each message reaches a random node and replication lags."""
 
 from __future__ import annotations
 
@@ -33,12 +33,12 @@ DESK = address("192.0.2.3:5060")
 VOICEMAIL = address("192.0.2.9:5060")
 USUAL = policy_from(DEFAULT_POLICY)
 CALLS = 60
-HOP_S = 0.0005  # the longest way between a telephone and a node
+HOP_S = 0.0005  # maximum delay between a phone and a node
 SETTLED_S = 60.0
 
 
 class Node:
-    """One of the two, with what the other one has heard of its calls."""
+    """One of two anycast nodes, which tracks what it has already replicated."""
 
     def __init__(self, folder: Path, number: int, policy: Policy | None = None) -> None:
         folder.mkdir()
@@ -58,13 +58,13 @@ class Node:
             assert self.world.deliver(Telephone(user, at).register(), at)[0].message.status == 200
 
     def news(self) -> list[tuple[bytes, bytes]]:
-        """The calls that have changed since this was asked last."""
+        """Return the dialog records that have changed since the last call."""
         found = [row for row in self.table.scan(0, 500)[0] if self.told.get(row[0]) != row[1]]
         self.told.update(found)
         return found
 
     def hear(self, news: list[tuple[bytes, bytes]]) -> None:
-        """What the other node has told."""
+        """Merge dialog records replicated from the other node."""
         for key, theirs in news:
             ours, stamp = self.table.snapshot(key)
             body = joined(self.form, ours, theirs, (self.world.node, 0, 0, 0))
@@ -74,13 +74,14 @@ class Node:
 
 
 class Scattered:
-    """Telephones that call, hang up at once, and draw lots for each datagram."""
+    """Simulates short calls in which each datagram goes to a random node."""
 
     def __init__(
         self, folder: Path, seed: int, lag_s: float, repeats: int = 0, rings_s: float = 0.0
     ) -> None:
-        self.repeats = repeats  # of each INVITE, as if its answer were late
-        self.rings_s = rings_s  # then all answers go to the node whose INVITE was first, as by Via
+        self.repeats = repeats  # retransmissions of each INVITE
+        # if set, all responses follow Via to the node whose INVITE came first
+        self.rings_s = rings_s
         self.chance = random.Random(seed)
         self.lag_s = lag_s
         self.nodes = [Node(folder / str(number), number) for number in (1, 2)]
@@ -90,7 +91,7 @@ class Scattered:
         self.phones: dict[tuple[str, Any], Telephone] = {}
         self.talking: set[str] = set()
         self.answers: dict[str, tuple[bytes, bytes]] = {}
-        self.first: dict[str, Node] = {}  # who has called a telephone
+        self.first: dict[str, Node] = {}  # the node whose INVITE each phone got first
 
     def later(self, seconds: float, step: Callable[[], None]) -> None:
         heappush(self.plan, (self.now + seconds, next(self.order), step))
@@ -118,10 +119,10 @@ class Scattered:
             self.later(self.chance.uniform(0, HOP_S), heard)
 
     def hear(self, phone: Telephone, message: Message, node: Node) -> None:
-        """The callee answers everything at once; the caller hangs up as soon as it can."""
+        """Handle a message at a phone: the callee answers at once, then the caller hangs up."""
         phone.received.append(message)
         if message.is_request and message.method == "INVITE":
-            if phone.name not in self.answers:  # the same again gets the same answer
+            if phone.name not in self.answers:  # a retransmission gets the same responses
                 self.answers[phone.name] = phone.reply(180, "INVITE"), phone.reply(200, "INVITE")
                 if self.rings_s:
                     self.first[phone.name] = node
@@ -141,7 +142,7 @@ class Scattered:
             self.send(phone, phone.ack(message), phone.in_dialog("BYE"))
 
     def tell(self, node: Node, other: Node) -> None:
-        """What has changed arrives after the lag, all in its order."""
+        """Replicate a node's changes to the other node in order after the lag, periodically."""
         self.later(self.lag_s, partial(other.hear, node.news()))
         self.later(0.01, partial(self.tell, node, other))
 
@@ -151,7 +152,7 @@ class Scattered:
         self.later(0.25, self.pay)
 
     def run(self) -> None:
-        """All calls within a second, and what comes of them."""
+        """Start all calls within one second and simulate until they have settled."""
         for number in range(CALLS):
             self.later(self.chance.random(), partial(self.call, f"call{number}"))
         self.tell(*self.nodes)
@@ -166,7 +167,7 @@ class Scattered:
 
 
 @pytest.mark.parametrize("lag_s", [0.001, 0.3, 8.0])
-def test_every_call_comes_to_its_end_at_both_nodes(tmp_path, lag_s):
+def test_every_call_ends_on_both_nodes(tmp_path, lag_s):
     calls = Scattered(tmp_path, 47, lag_s)
     calls.run()
     for node in calls.nodes:
@@ -174,7 +175,7 @@ def test_every_call_comes_to_its_end_at_both_nodes(tmp_path, lag_s):
         assert found == [DialogState.DELETED] * CALLS
 
 
-def test_two_nodes_that_take_the_same_invite_have_one_call(tmp_path):
+def test_invite_retransmitted_to_both_nodes_makes_one_dialog(tmp_path):
     calls = Scattered(tmp_path, 47, 0.3, repeats=2)
     calls.run()
     for node in calls.nodes:
@@ -184,7 +185,7 @@ def test_two_nodes_that_take_the_same_invite_have_one_call(tmp_path):
         ] * CALLS
 
 
-def test_a_telephone_rings_on_that_only_one_of_two_nodes_has_heard(tmp_path):
+def test_call_keeps_ringing_if_only_one_node_gets_the_180(tmp_path):
     calls = Scattered(tmp_path, 47, 0.3, repeats=2, rings_s=40.0)
     calls.run()
     callers = [phone for (_, at), phone in calls.phones.items() if at == ALICE]
@@ -208,8 +209,8 @@ async def with_voicemail(request: Request) -> None:
 @pytest.mark.parametrize(
     ("after_s", "answers"), [(0.1, [180]), (0.1, [180, 200]), (9.0, [180, 486])]
 )
-def test_who_has_heard_nothing_does_nothing_more(tmp_path, after_s, answers):
-    """Two nodes have sent an INVITE on, and the telephone answers the first."""
+def test_node_without_responses_does_not_route_to_voicemail(tmp_path, after_s, answers):
+    """Both nodes have forwarded the INVITE, and the phone responds only to the first."""
     one, two = (Node(tmp_path / str(number), number, with_voicemail) for number in (1, 2))
     alice, bob = Telephone("call", ALICE, "alice"), Telephone("callee", BOB, "bob")
     invite = alice.request("INVITE", "sip:bob@example.com")
@@ -229,7 +230,7 @@ def test_who_has_heard_nothing_does_nothing_more(tmp_path, after_s, answers):
 
 
 class TwoPhones:
-    """Two nodes have sent an INVITE on; node 1 hears the telephone `desk`, node 2 hears `bob`."""
+    """An INVITE forked by both nodes; `desk` responds to node 1 and `bob` to node 2."""
 
     def __init__(self, folder: Path) -> None:
         self.one, self.two = (Node(folder / str(number), number) for number in (1, 2))
@@ -242,7 +243,7 @@ class TwoPhones:
         self.desk.received.append(called[DESK])
 
     def answer(self, node: Node, phone: Telephone, *statuses: int) -> set[int]:
-        """How the caller's INVITE ends by it, if it does; the other node hears of it."""
+        """Send responses to a node, replicate, and return the caller's final statuses."""
         sent = [each for status in statuses for each in self.reply(node, phone, status)]
         other = self.two if node is self.one else self.one
         other.hear(node.news())
@@ -253,7 +254,7 @@ class TwoPhones:
 
 
 def told(sent: list[Sent]) -> set[int]:
-    """The final answers to the caller."""
+    """Return the final statuses sent to the caller."""
     return {each.message.status for each in sent if each.to == ALICE} - {100, 180}
 
 
@@ -261,7 +262,7 @@ def told(sent: list[Sent]) -> set[int]:
     ("refusal", "rings_first"),
     [((486,), True), ((486,), False), ((180, 486), True), ((180, 486), False)],
 )
-def test_a_telephone_rings_on_when_another_node_hears_a_refusal(tmp_path, refusal, rings_first):
+def test_branch_keeps_ringing_when_other_node_gets_rejection(tmp_path, refusal, rings_first):
     call = TwoPhones(tmp_path)
     if rings_first:
         call.answer(call.two, call.bob, 180)
@@ -272,7 +273,7 @@ def test_a_telephone_rings_on_when_another_node_hears_a_refusal(tmp_path, refusa
     assert call.answer(call.two, call.bob, 200) == {200}
 
 
-def test_a_telephone_rings_on_when_another_has_rung_for_long_and_declines(tmp_path):
+def test_branch_keeps_ringing_when_other_declines_late(tmp_path):
     call = TwoPhones(tmp_path)
     call.answer(call.two, call.bob, 180)
     call.answer(call.one, call.desk, 180)
@@ -282,7 +283,7 @@ def test_a_telephone_rings_on_when_another_has_rung_for_long_and_declines(tmp_pa
     assert call.answer(call.two, call.bob, 486) == {486}
 
 
-def test_a_call_that_has_been_refused_gets_no_408_whoever_has_written_last(tmp_path):
+def test_rejected_call_gets_no_408_from_either_node(tmp_path):
     call = TwoPhones(tmp_path)
     assert call.answer(call.one, call.desk, 603) == set()
     key, _ = call.two.table.scan(0, 500)[0][0]
@@ -290,7 +291,7 @@ def test_a_call_that_has_been_refused_gets_no_408_whoever_has_written_last(tmp_p
     assert told(call.two.world.wait(60)) == set()
 
 
-def test_who_hears_a_refusal_for_all_telephones_tells_the_caller(tmp_path):
+def test_node_that_gets_603_forwards_it_to_caller(tmp_path):
     call = TwoPhones(tmp_path)
     call.answer(call.two, call.bob, 180)
     call.answer(call.one, call.desk, 603)
@@ -298,8 +299,8 @@ def test_who_hears_a_refusal_for_all_telephones_tells_the_caller(tmp_path):
 
 
 @pytest.mark.parametrize("hangs_up", [False, True])
-def test_an_invite_that_comes_late_to_another_node_rings_nowhere(tmp_path, hangs_up):
-    """Else that node would end the call for want of an ACK, and count it until then."""
+def test_late_invite_at_other_node_is_not_forwarded(tmp_path, hangs_up):
+    """Otherwise that node would count the call until it ended it for lack of an ACK."""
     one, two = (Node(tmp_path / str(number), number) for number in (1, 2))
     alice, bob = Telephone("call", ALICE, "alice"), Telephone("callee", BOB, "bob")
     invite = alice.request("INVITE", "sip:bob@example.com")
@@ -316,7 +317,7 @@ def test_an_invite_that_comes_late_to_another_node_rings_nowhere(tmp_path, hangs
     assert two.news() == one.table.scan(0, 500)[0]
 
 
-def test_who_takes_over_from_a_dead_node_goes_on_without_an_answer(tmp_path):
+def test_node_that_takes_over_continues_after_ring_timeout(tmp_path):
     one, two = (Node(tmp_path / str(number), number, with_voicemail) for number in (1, 2))
     alice, bob = Telephone("call", ALICE, "alice"), Telephone("callee", BOB, "bob")
     invite = alice.request("INVITE", "sip:bob@example.com")

@@ -1,4 +1,4 @@
-"""Some two hundred clusters under faults, and proof that the simulator would see what is wrong."""
+"""Simulates about 200 clusters under faults, and shows that the simulator detects bugs."""
 
 from __future__ import annotations
 
@@ -16,19 +16,19 @@ from tests.simulation.simulation import Outcome, run, shrink
 ROOT = Path(__file__).resolve().parents[2]
 BLOCK = 30
 SEEDS = 210
-# Where a search for each safeguard's failure may begin and end.
+# Number of seeds within which each disabled safeguard must cause a failure.
 ENOUGH_SEEDS = 120
 TRACE = "from tests.simulation.simulation import run; print(run(7).trace_sum)"
 
 
 @pytest.fixture(scope="module")
 def outcomes() -> list[Outcome]:
-    """What came of the blocks so far: the last test asks whether they were hard enough."""
+    """The outcomes so far, from which a later test checks fault coverage."""
     return []
 
 
 @pytest.mark.parametrize("first", range(0, SEEDS, BLOCK))
-def test_clusters_survive(first, outcomes):
+def test_invariants_hold_under_faults(first, outcomes):
     for seed in range(first, first + BLOCK):
         outcome = run(seed)
         outcomes.append(outcome)
@@ -37,7 +37,7 @@ def test_clusters_survive(first, outcomes):
         )
 
 
-def test_they_met_every_fault(outcomes):
+def test_seeds_cover_every_fault_kind(outcomes):
     if len(outcomes) < SEEDS:
         pytest.skip("only some of the blocks were run")
     injected: Counter[str] = Counter()
@@ -64,7 +64,7 @@ def test_they_met_every_fault(outcomes):
         assert met[name] > 0, name
 
 
-def test_a_seed_has_one_trace():
+def test_same_seed_gives_same_trace():
     command = [sys.executable, "-c", TRACE]
     traces = {
         subprocess.run(
@@ -82,14 +82,14 @@ def test_a_seed_has_one_trace():
 
 
 @pytest.mark.parametrize("safeguard", sorted(MUTATIONS))
-def test_without_a_safeguard_it_fails(safeguard):
+def test_disabling_a_safeguard_is_detected(safeguard):
     with switched_off(safeguard):
         failing = next((seed for seed in range(ENOUGH_SEEDS) if run(seed).failure), None)
     assert failing is not None, f"{ENOUGH_SEEDS} seeds pass without {safeguard}"
     assert not run(failing).failure, "the safeguard is back"
 
 
-def test_a_failure_is_made_small():
+def test_failing_run_is_shrunk():
     with switched_off("sequence"):
         large = next(outcome for outcome in map(run, range(ENOUGH_SEEDS)) if outcome.failure)
         small = shrink(large)

@@ -1,4 +1,4 @@
-"""Ten nodes, one of which is slow: it holds up nobody, and has everything in the end."""
+"""One slow node out of ten does not delay the others, and catches up in the end."""
 
 from __future__ import annotations
 
@@ -12,13 +12,13 @@ from tests.simulation.store import LOCATION
 SHAPE = Shape(nodes=10, second=BRIEF, faulty=4_000, least_faults=1, most_faults=1)
 SLOW = 10
 SLOW_FROM = 400  # by then all are synced
-TURN = 5.0  # 0.75 s of a full run from one look at its frames to the next
-TOLD_MS = 20  # simulated: some ways and turns of the others
+TURN = 5.0  # the slow node processes frames every 0.75 s of a full-length run
+TOLD_MS = 20  # simulated time for a few hops between the other nodes
 PHONE = b"new@example.com"
 
 
 class TenNodes(Simulation):
-    """A phone registers before the slow node is well again."""
+    """A ten-node simulation in which a phone registers while one node is still slow."""
 
     def __init__(self, seed: int) -> None:
         slow = Fault("slow", SLOW_FROM, SHAPE.ms(SHAPE.faulty), SLOW, 1, TURN)
@@ -37,7 +37,7 @@ class TenNodes(Simulation):
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_a_slow_node_holds_up_nobody(seed):
+def test_slow_node_does_not_delay_replication_to_others(seed):
     simulation = TenNodes(seed)
     outcome = simulation.run()
     assert not outcome.failure

@@ -1,4 +1,4 @@
-"""What happened in a run: a sum over all of it, and its end, written out when somebody reads it."""
+"""The trace of a run: a checksum of all frames, and the latest events formatted lazily."""
 
 from __future__ import annotations
 
@@ -13,28 +13,28 @@ KEPT = 400
 
 
 class Trace:
-    """Two runs that went the same way have the same sum."""
+    """A run's trace. Identical runs have the same checksum."""
 
     def __init__(self) -> None:
         self._sum = 0
         self._last: deque[tuple[int, str, tuple[object, ...]]] = deque(maxlen=KEPT)
 
     def say(self, now: int, form: str, *values: object) -> None:
-        """Something of note; `values` go into `form` when it is read, so they must not change."""
+        """Record an event. `values` are formatted into `form` later, so they must not change."""
         self._last.append((now, form, values))
 
     def frame(self, now: int, source: int, target: int, data: bytes) -> None:
-        """A frame arrives. What a node does shows in them, and their headers have their sums."""
+        """Record a delivered frame. Its header includes the body's checksum."""
         self._sum = crc32(data[:HEADER_BYTES], self._sum ^ now << 8 ^ source << 4 ^ target)
         self._last.append((now, "", (source, target, data)))
 
     @property
     def sum(self) -> str:
-        """The sum so far."""
+        """The checksum of the trace so far."""
         return f"{self._sum:08x}"
 
     def lines(self) -> list[str]:
-        """The end of it."""
+        """Return the latest events as text, without heartbeats."""
         return [
             f"{now:>6} {form.format(*values) if form else _frame(*values)}"  # type: ignore[arg-type]
             for now, form, values in self._last

@@ -1,4 +1,4 @@
-"""Carriers of a simulated cluster: they count the calls of all nodes, and are the judges."""
+"""Gateway channels in a simulated cluster, counted to check the call limits."""
 
 from __future__ import annotations
 
@@ -10,14 +10,14 @@ LIMITS = {b"north": 7, b"south": 2, b"west": 1}
 
 
 class SimulatedPlaces:
-    """The places of one node. What it knows of its calls outlives a crash."""
+    """One node's gateway quotas and call counts. The counts survive a crash."""
 
     def __init__(self) -> None:
         self.limits = LIMITS
         self.shares: dict[bytes, int] = {}
         self.calls: Counter[bytes] = Counter()
         self.refused: Counter[bytes] = Counter()
-        self.left: Counter[bytes] = Counter()  # by nodes that are gone, once there are some
+        self.left: Counter[bytes] = Counter()  # calls left behind by nodes that are gone
 
     def trunks(self, gone: frozenset[int]) -> dict[bytes, Trunk]:
         refused, self.refused = self.refused, Counter()
@@ -31,7 +31,7 @@ class SimulatedPlaces:
         return self.calls[name]
 
     def call(self, name: bytes) -> bool:
-        """A call for this gateway has come to this node; whether it gets a place."""
+        """Try to start a call on a gateway; return False if this node's quota is used up."""
         if self.calls[name] >= self.shares.get(name, 0):
             self.refused[name] += 1
             return False

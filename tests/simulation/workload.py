@@ -1,4 +1,4 @@
-"""What phones, operators and virtual IPs do to a simulated cluster."""
+"""The simulated workload: registrations, calls, gateway changes and failovers."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ LONG_S = 3_600
 
 
 class Workload:
-    """Phones with favourite nodes, calls, counts, and tags that move."""
+    """Generates random registrations, calls, count updates and sharing tag moves."""
 
     def __init__(self, simulation: Simulation, chance: Random) -> None:
         self.simulation = simulation
@@ -30,16 +30,16 @@ class Workload:
         self.lives_s = (LONG_S, LONG_S, LONG_S, max(2, simulation.shape.ms(12_000) // 1000))
         self.end = 0
         self.dialling = Random(chance.random())
-        self.favour = self.dialling.choice((1, 1, 3))  # some clusters have a node that is busier
+        self.favour = self.dialling.choice((1, 1, 3))  # in some clusters one node gets more calls
 
     def begin(self, end: int) -> None:
-        """From now until `end`."""
+        """Generate load from now until `end`."""
         self.end = end
         self.simulation.at(self.simulation.now + 5, self._next)
         self.simulation.at(self.simulation.now + 5, self._dial)
 
     def _dial(self) -> None:
-        """Somebody calls over a carrier; the callee hangs up some time later."""
+        """Try a call over a carrier, and schedule its hangup and the next call."""
         simulation, chance = self.simulation, self.dialling
         if simulation.now >= self.end:
             return
@@ -54,7 +54,7 @@ class Workload:
             simulation.at(simulation.now + length, self._hang_up, node, node.places, name)
 
     def _hang_up(self, node: Node, places: SimulatedPlaces, name: bytes) -> None:
-        """A node that is away hears of it when it is back."""
+        """End a call, or retry later if its node is down."""
         if node.alive or places is not node.places:
             places.calls[name] -= 1
         else:
@@ -95,7 +95,7 @@ class Workload:
             simulation.wake(node, simulation.now + 1)
 
     def _hot(self, names: list[bytes]) -> bytes:
-        """Some names are asked for far more often than others."""
+        """Pick a name, with a strong bias towards the first ones."""
         return names[int(len(names) * self.chance.random() ** 2)]
 
     def _register(self, node: Node) -> None:
@@ -119,7 +119,7 @@ class Workload:
         self.simulation.say("unregister {!r} * at {}: {:x}", aor, node.number, version)
 
     def burst(self, node: Node, size: int) -> None:
-        """More changes at once than the change ring holds."""
+        """Make more changes at once than the change ring holds."""
         if node.alive:
             for _ in range(size):
                 self._register(node)

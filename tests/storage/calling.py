@@ -1,4 +1,4 @@
-"""Calls through a real node, byte by byte: set up, and ended by either side."""
+"""Scripted calls through a real node, which either party can end."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ script = "policy.py"
 
 
 class Call:
-    """A call between two phones that is up when it has been made."""
+    """A call between two phones, established by the constructor."""
 
     def __init__(self, caller: Phone, callee: Phone, number: int) -> None:
         self.sides = caller, callee

@@ -1,4 +1,4 @@
-"""Databases, nodes and phones, all real, all ended with the tests."""
+"""Fixtures for real databases, nodes and phones, all stopped after the tests."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ Rows = Callable[[str], list[dict[str, object]]]
 
 
 def of_all_tests(kind: type[SqlServer]) -> Iterator[SqlServer]:
-    """One server; its start takes seconds."""
+    """Yield one database server for the whole session, because starting it takes seconds."""
     folder = Path(tempfile.mkdtemp(prefix="sipherd-sql-"))
     try:
         server = kind(folder)
@@ -58,7 +58,7 @@ def shared_postgresql() -> Iterator[SqlServer]:
 
 @pytest.fixture
 def mariadb(shared_mariadb: MariaDb) -> Iterator[MariaDb]:
-    """The server of all tests; it may be killed and stopped, the next one finds it well."""
+    """The shared MariaDB server. Tests may kill or freeze it; it is restored afterwards."""
     shared_mariadb.revive()
     yield shared_mariadb
     shared_mariadb.revive()
@@ -66,7 +66,7 @@ def mariadb(shared_mariadb: MariaDb) -> Iterator[MariaDb]:
 
 @pytest.fixture
 def postgresql(shared_postgresql: PostgreSql) -> Iterator[PostgreSql]:
-    """As `mariadb`."""
+    """The shared PostgreSQL server. Tests may kill or freeze it; it is restored afterwards."""
     shared_postgresql.revive()
     yield shared_postgresql
     shared_postgresql.revive()
@@ -74,7 +74,7 @@ def postgresql(shared_postgresql: PostgreSql) -> Iterator[PostgreSql]:
 
 @pytest.fixture(params=["mariadb", "postgresql"])
 def sql_server(request: pytest.FixtureRequest) -> SqlServer:
-    """Each kind of server, for what they have to have in common."""
+    """MariaDB and PostgreSQL in turn."""
     server: SqlServer = request.getfixturevalue(request.param)
     return server
 
@@ -91,19 +91,19 @@ def redis_server(tmp_path: Path) -> Iterator[RedisServer]:
 
 @pytest.fixture(params=["mariadb", "redis_server"])
 def shared_store(request: pytest.FixtureRequest) -> MariaDb | RedisServer:
-    """A server that two nodes can have in common."""
+    """Each database server that two nodes can share: MariaDB and Redis."""
     store: MariaDb | RedisServer = request.getfixturevalue(request.param)
     return store
 
 
 @pytest.fixture(params=["sqlite", "mariadb", "postgresql"])
 def kind(request: pytest.FixtureRequest) -> str:
-    """Each kind of database, unless a test is marked by `only_on`."""
+    """Each kind of database, unless the test is marked with `only_on`."""
     return str(request.param)
 
 
 def only_on(*kinds: str) -> pytest.MarkDecorator:
-    """For a test of what no database decides. Spread such tests over the kinds."""
+    """Limit a database-independent test to some kinds. Spread such tests over the kinds."""
     return pytest.mark.parametrize("kind", kinds)
 
 
@@ -116,7 +116,7 @@ def templates(tmp_path_factory: pytest.TempPathFactory) -> Templates:
 def new_url(
     kind: str, templates: Templates, request: pytest.FixtureRequest, tmp_path: Path
 ) -> Iterator[MakeUrl]:
-    """Makes databases for this test alone."""
+    """A factory of databases private to this test."""
     server: SqlServer | None = None if kind == "sqlite" else request.getfixturevalue(kind)
     names: list[str] = []
 
@@ -128,7 +128,8 @@ def new_url(
         return templates.on_server(server, name) if has_tables else server.url(name)
 
     yield make
-    if isinstance(server, PostgreSql):  # it vacuums each every minute, and syncs all after a kill
+    # it vacuums each database every minute and syncs all after a kill
+    if isinstance(server, PostgreSql):
         server.revive()
         server.sql("".join(f"DROP DATABASE IF EXISTS {name} WITH (FORCE);" for name in names))
 
@@ -154,7 +155,7 @@ def engine(url: str) -> Iterator[Engine]:
 
 @pytest.fixture
 def rows(engine: Engine) -> Iterator[Rows]:
-    """What a query finds in the database; by one connection, for tests ask until they like it."""
+    """A function that runs a query on one reused connection, because tests poll."""
     with engine.connect() as connection:
 
         def query(sql: str) -> list[dict[str, object]]:
@@ -187,7 +188,7 @@ def make_phone() -> Iterator[Callable[..., Phone]]:
 
 @pytest.fixture
 def sides() -> Iterator[Sides]:
-    """Makes alice, who calls, and bob, who is called."""
+    """A factory of a caller (alice) and a callee (bob) for a node."""
     with ExitStack() as stack:
 
         def make(node: Node) -> tuple[Phone, Phone]:

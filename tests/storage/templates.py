@@ -1,4 +1,4 @@
-"""Databases with empty tables: copies of one that `sipherd db create` has made, which is dearer."""
+"""Empty test databases copied from a template, which is faster than `sipherd db create`."""
 
 from __future__ import annotations
 
@@ -13,21 +13,21 @@ TEMPLATE = "template"
 
 
 class Templates:
-    """One for each kind of database, made when it is first wanted."""
+    """One template per kind of database, created on first use."""
 
     def __init__(self, folder: Path) -> None:
         self.file = folder / f"{TEMPLATE}.db"
-        self.statements: dict[SqlServer, str] = {}  # that make a copy, whose name is `{0}`
+        self.statements: dict[SqlServer, str] = {}  # SQL that creates a copy named `{0}`
 
     def in_file(self, file: Path) -> str:
-        """The URL of a copy in SQLite."""
+        """Copy the SQLite template to a file and return its URL."""
         if not self.file.exists():
             create(f"sqlite:///{self.file}")
         shutil.copy(self.file, file)
         return f"sqlite:///{file}"
 
     def on_server(self, server: SqlServer, database: str) -> str:
-        """The URL of a copy on this server."""
+        """Copy the template to a new database on a server and return its URL."""
         if server not in self.statements:
             server.prepared(TEMPLATE)
             self.statements[server] = copying(server)

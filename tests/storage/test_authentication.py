@@ -1,4 +1,4 @@
-"""Who gets in with real tables: SQLite and MariaDB, odd rows, and a database that dies."""
+"""Digest authentication against real databases, with unusual rows and outages."""
 
 from __future__ import annotations
 
@@ -75,7 +75,7 @@ def ha1(user: str, password: str = PASSWORD) -> str:
 # -- rows -----------------------------------------------------------------------------------------
 
 
-def test_no_name_that_a_database_takes_for_equal_gets_in(
+def test_collation_equal_or_injected_usernames_are_rejected(
     url: str, make_node: MakeNode, line: Line
 ) -> None:
     add_user(url, "alice", DOMAIN, DOMAIN, PASSWORD)
@@ -93,7 +93,7 @@ def test_no_name_that_a_database_takes_for_equal_gets_in(
 
 
 def refused(guesser: Guesser, username: str) -> int:
-    """What the right password of alice brings under another name, of the same hash."""
+    """Send Alice's digest response under another username and return the status."""
     guesser.present()
     guesser.guess(PASSWORD, 0)
     honest = guesser.last_line
@@ -104,10 +104,10 @@ def refused(guesser: Guesser, username: str) -> int:
     return guesser.present(forged.replace('username="alice"', f'username="{username}"'))
 
 
-def test_odd_columns_let_nobody_in(
+def test_malformed_ha1_columns_authenticate_no_one(
     url: str, engine: Engine, make_node: MakeNode, line: Line
 ) -> None:
-    """Empty, cut short, padded, of another letter case; a hash of nothing is no password."""
+    """The HA1 is empty, truncated, zeros or not a hash; only padding and case are tolerated."""
     right = ha1("padded")
     rows = {"empty": "", "short": ha1("short")[:-1], "zeros": "0" * 32, "padded": f" {right} "}
     rows |= {"upper": ha1("upper").upper(), "words": "no hash at all", "plain": PASSWORD}
@@ -121,10 +121,10 @@ def test_odd_columns_let_nobody_in(
         assert line(node, user).guess(rows[user], 0) == 401
 
 
-def test_columns_that_may_be_null(
+def test_nullable_latin1_subscriber_table_is_handled(
     tmp_path: Path, mariadb: MariaDb, make_node: MakeNode, line: Line
 ) -> None:
-    """A table of one's own, in latin1, with NULL where OpenSIPS has none; plain passwords."""
+    """A custom latin1 table with plaintext passwords and NULLs where OpenSIPS allows none."""
     url = mariadb.url("odd")
     create(url)
     mariadb.sql(
@@ -139,16 +139,17 @@ def test_columns_that_may_be_null(
     assert line(node, "long").guess("x" * 25, 0) == 200
     for user, password in (("nulls", ""), ("nulls", "None"), ("empty", ""), ("long", "x" * 26)):
         assert line(node, user).guess(password, 0) == 401
-    for stranger in ("\N{MUSHROOM}", "\N{CYRILLIC CAPITAL LETTER ZHE}"):  # letters latin1 lacks
+    # characters outside latin1
+    for stranger in ("\N{MUSHROOM}", "\N{CYRILLIC CAPITAL LETTER ZHE}"):
         assert line(node, stranger).guess("x", 0) == 401
     assert line(node, "nobody").guess("x", 0) == 401, "nor is the database away for it"
     assert "query refused" not in node.log
 
 
-# -- a database that dies -------------------------------------------------------------------------
+# -- database outages -----------------------------------------------------------------------------
 
 
-def test_mariadb_hangs_and_dies_and_comes_back(
+def test_cached_users_authenticate_during_mariadb_outage(
     mariadb: MariaDb, make_node: MakeNode, line: Line
 ) -> None:
     url = mariadb.url("users")
@@ -161,7 +162,7 @@ def test_mariadb_hangs_and_dies_and_comes_back(
     assert known.guess(PASSWORD, 0) == 200
     for number in (signal.SIGSTOP, signal.SIGKILL):
         mariadb.signal(number)
-        # The first who asks finds it out, and from then on nobody who is known waits.
+        # The first query detects the outage, and after that cached users do not wait.
         assert wait_for(lambda: line(node, f"zoe{time.time_ns()}").guess("x", 0) == 503)
         assert known.guess(PASSWORD, 0) == 200
         waits, asked = node.count("sipherd:auth_waits"), node.count("sipherd:auth_fetches")
@@ -170,7 +171,7 @@ def test_mariadb_hangs_and_dies_and_comes_back(
             assert known.guess(PASSWORD, 0) == 200
             return node.count("sipherd:auth_fetches") > asked
 
-        wait_for(goes_on_asking)  # once the cached answer is too old
+        wait_for(goes_on_asking)  # once the cache entry has expired
         assert node.count("sipherd:auth_waits") == waits, "nobody who is known waits"
         if number == signal.SIGSTOP:
             mariadb.signal(signal.SIGCONT)
@@ -183,7 +184,7 @@ def test_mariadb_hangs_and_dies_and_comes_back(
 
 
 @only_on("mariadb")
-def test_a_replay_after_a_restart_and_after_a_death_is_still_one(
+def test_replay_is_rejected_after_restart_and_crash(
     url: str, make_node: MakeNode, line: Line
 ) -> None:
     add_user(url, "alice", DOMAIN, DOMAIN, PASSWORD)
@@ -204,10 +205,10 @@ def test_a_replay_after_a_restart_and_after_a_death_is_still_one(
 
 
 @only_on("sqlite")
-def test_a_nonce_of_one_server_is_good_for_the_other_of_its_secret(
+def test_nonce_is_valid_on_server_with_same_secret(
     url: str, make_node: MakeNode, line: Line
 ) -> None:
-    """Each counts what a nonce was used for by itself, so a replay is one where it was used."""
+    """Each server tracks nonce counts itself, so it detects only its own replays."""
     add_user(url, "alice", DOMAIN, DOMAIN, PASSWORD)
     nodes = [make_node(*authenticating(url)) for _ in range(3)]
     for node, secret in zip(nodes, ("s" * 40, "s" * 40, "t" * 40), strict=True):
@@ -241,12 +242,12 @@ def trunking(url: str, make_node: MakeNode, tmp_path: Path) -> Node:
 
 
 def said(phone: Phone) -> str:
-    """The first line of the answer to an OPTIONS."""
+    """Send OPTIONS and return the response's status line."""
     phone.send(phone.request("OPTIONS", "sip:sales@example.net"))
     return phone.final().first
 
 
-def test_rows_added_and_read_anew_are_what_the_policy_sees(
+def test_policy_sees_new_rows_after_reload(
     trunking: Node, engine: Engine, make_phone: Callable[..., Phone]
 ) -> None:
     phone = make_phone(trunking)
@@ -260,10 +261,10 @@ def test_rows_added_and_read_anew_are_what_the_policy_sees(
     assert [each["mask"] for each in trunking.ctl("subnet_dump")["Partitions"][0]["Destinations"]]
 
     def all_say(wanted: str) -> bool:
-        """Both workers, that is: one alone gets so many Call-IDs never, however often we ask."""
+        """Return True if enough Call-IDs to reach both workers all get this response."""
         return all(said(phone) == wanted for _ in range(40))
 
-    # That there is no such alias is believed for a while.
+    # The missing alias is cached for a while.
     wait_for(lambda: all_say("SIP/2.0 200 True sales 30"))
     assert trunking.ctl("auth_drop") == "OK"
     assert all_say("SIP/2.0 200 True alice 30")
@@ -273,7 +274,7 @@ def test_rows_added_and_read_anew_are_what_the_policy_sees(
     wait_for(lambda: all_say("SIP/2.0 403 True alice"))
 
 
-def test_a_reload_that_cannot_be_says_so_and_changes_nothing(
+def test_failed_reload_reports_error_and_keeps_old_rows(
     mariadb: MariaDb, make_node: MakeNode
 ) -> None:
     url = mariadb.url("lists")
@@ -291,7 +292,7 @@ def test_a_reload_that_cannot_be_says_so_and_changes_nothing(
 
 
 @only_on("postgresql")
-def test_who_guesses_is_banned(url: str, make_node: MakeNode, line: Line) -> None:
+def test_password_guesser_is_banned(url: str, make_node: MakeNode, line: Line) -> None:
     add_user(url, "alice", DOMAIN, DOMAIN, PASSWORD)
     storage, auth = authenticating(url)
     node = make_node(storage, f"{auth}[flood]\nwrong_passwords = 20\n").start()
@@ -322,7 +323,7 @@ async def on_request(request):
 
 
 @only_on("sqlite")
-def test_the_policy_finds_passwords(
+def test_policy_find_password_is_used_for_authentication(
     url: str, engine: Engine, make_node: MakeNode, line: Line
 ) -> None:
     with engine.begin() as connection:

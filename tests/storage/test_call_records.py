@@ -1,4 +1,4 @@
-"""Ended calls in OpenSIPS' tables `acc` and `missed_calls`: each once, whatever happens."""
+"""CDRs are written to OpenSIPS' `acc` and `missed_calls` tables exactly once."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def miss(caller: Phone, callee: Phone) -> None:
 def test_ended_calls_are_in_the_tables(
     url: str, engine: Engine, rows: Rows, make_node: MakeNode, sides: Sides, tmp_path: Path
 ) -> None:
-    with engine.begin() as connection:  # as operators add what their bills need
+    with engine.begin() as connection:  # operators add columns for billing
         connection.execute(text("ALTER TABLE acc ADD COLUMN caller VARCHAR(20)"))
     node = start(make_node, tmp_path, url)
     caller, callee = sides(node)
@@ -64,7 +64,7 @@ def test_ended_calls_are_in_the_tables(
     wait_for(lambda: len(rows("SELECT id FROM acc")) == 2)
 
 
-def test_a_database_that_was_away_gets_each_call_once(
+def test_each_cdr_is_written_once_after_database_outage(
     mariadb: MariaDb, make_node: MakeNode, sides: Sides, tmp_path: Path
 ) -> None:
     url = mariadb.url("records")
@@ -87,7 +87,7 @@ def test_a_database_that_was_away_gets_each_call_once(
 
 
 @only_on("mariadb")
-def test_a_long_run_of_other_lines_holds_up_no_call(url, engine, rows, make_node, tmp_path):
+def test_many_invalid_lines_do_not_block_later_cdrs(url, engine, rows, make_node, tmp_path):
     detail = {"did": "1", "call_id": "later", "caller_tag": "c", "callee_tag": "", "code": 486}
     detail |= {"start": 1, "answer": None, "end": 2, "duration": 0.0, "variables": {}}
     lines = [b'{"did": "0"}'[:-1]] * 1_200
@@ -98,7 +98,7 @@ def test_a_long_run_of_other_lines_holds_up_no_call(url, engine, rows, make_node
     wait_for(lambda: len(rows("SELECT id FROM missed_calls")) == 2)
 
 
-def test_a_place_in_files_that_are_renamed_and_cut_off(tmp_path: Path) -> None:
+def test_read_position_follows_rotated_and_truncated_files(tmp_path: Path) -> None:
     file = tmp_path / "cdr"
     old, new = tmp_path / "cdr.1", tmp_path / "cdr"
     assert unread(file, None) == ([], None)
@@ -113,16 +113,17 @@ def test_a_place_in_files_that_are_renamed_and_cut_off(tmp_path: Path) -> None:
     assert unread(file, Place("gone", 99))[1] == Place("a", 35)
 
 
-def test_a_new_database_gets_the_calls_of_the_last_files(tmp_path: Path) -> None:
+def test_new_database_starts_with_recent_cdr_files(tmp_path: Path) -> None:
     for number in range(6):
         (tmp_path / f"cdr.{number}").write_text(f'{{"did": "{number}"}}\n')
-        os.utime(tmp_path / f"cdr.{number}", (9 - number, 9 - number))  # as logrotate counts
+        # logrotate numbering: higher is older
+        os.utime(tmp_path / f"cdr.{number}", (9 - number, 9 - number))
     found, _ = unread(tmp_path / "cdr", None)
     assert [each["did"] for each in found] == ["2"]
 
 
-def test_what_others_leave_beside_the_file_holds_up_no_call_and_repeats_none(tmp_path, monkeypatch):
-    """A copy of an old one, a file that is closed to us, and what is no file."""
+def test_unrelated_files_neither_block_nor_duplicate_cdrs(tmp_path, monkeypatch):
+    """The directory also has a copy of an old file, an unreadable file and non-files."""
     files = {"cdr.2": "ab", "cdr.1": "c", "cdr.old": "a", "cdr.root": "x", "cdr": "de"}
     for number, (name, calls) in enumerate(files.items()):
         (tmp_path / name).write_text("".join(f'{{"did": "{each}"}}\n' for each in calls))

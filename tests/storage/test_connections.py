@@ -1,4 +1,4 @@
-"""Connections that are closed while nobody uses them, and errors that only some servers know."""
+"""Database connections that are closed while idle, and vendor-specific errors."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def proxy(mariadb: MariaDb) -> Iterator[DatabaseProxy]:
 
 @pytest.fixture
 def address(mariadb: MariaDb, proxy: DatabaseProxy) -> str:
-    """A database with tables, by way of the proxy."""
+    """The URL of a database with tables, through the proxy."""
     url = mariadb.url("proxied")
     create(url)
     mariadb.sql("DELETE FROM location", "proxied")
@@ -68,7 +68,7 @@ def make_database(address: str, log: KeptLog) -> Iterator[Callable[..., Database
 
 
 @pytest.mark.parametrize("reading", [True, False])
-def test_a_closed_connection_costs_no_question(make_database, proxy, log, reading):
+def test_query_succeeds_after_connection_was_closed(make_database, proxy, log, reading):
     database = make_database(reading)
     for _ in range(3):
         assert database.fetch(ONE) == [(1,)]
@@ -76,8 +76,8 @@ def test_a_closed_connection_costs_no_question(make_database, proxy, log, readin
     assert log.events == []
 
 
-def test_a_connection_that_nobody_has_used_for_long_is_not_trusted(make_database, monkeypatch):
-    """A firewall that has forgotten it says nothing: the question would wait in vain."""
+def test_long_idle_connection_is_replaced(make_database, monkeypatch):
+    """A firewall may have dropped it silently, which would make the query time out."""
     database = make_database()
     number = text("SELECT CONNECTION_ID()")
     first = database.fetch(number)
@@ -86,8 +86,8 @@ def test_a_connection_that_nobody_has_used_for_long_is_not_trusted(make_database
     assert database.fetch(number) != first
 
 
-def test_many_slow_statements_are_no_silence(address, log):
-    """Who watches the process hears of each."""
+def test_heartbeat_is_updated_for_each_statement(address, log):
+    """Otherwise the supervisor would mistake many slow statements for a hang."""
     signs: list[None] = []
     database = Database(address, cast(Log, log), breathe=lambda: signs.append(None))
     database.transaction(lambda connection: [connection.execute(ONE) for _ in range(3)])
@@ -96,8 +96,8 @@ def test_many_slow_statements_are_no_silence(address, log):
 
 
 @pytest.mark.parametrize("code", [1205, 1297])
-def test_what_is_temporary_is_tried_again(make_database, proxy, log, code):
-    """MySQL Cluster's way to say that two transactions have met, or that a node has gone."""
+def test_temporary_errors_are_retried(make_database, proxy, log, code):
+    """MySQL Cluster uses these codes for a transaction conflict and for a failed node."""
     database = make_database()
     proxy.answers = [Answer("^SELECT 1$", code, times=2)]
     assert database.fetch(ONE) == [(1,)]
@@ -106,8 +106,8 @@ def test_what_is_temporary_is_tried_again(make_database, proxy, log, code):
 
 
 @pytest.mark.parametrize("code", [3100, 9001, 54321])
-def test_an_error_that_nobody_knows_is_no_success(make_database, proxy, log, code):
-    """A group of MySQL servers without a majority, ProxySQL without a server, and others."""
+def test_unknown_error_marks_database_unavailable(make_database, proxy, log, code):
+    """Examples are a MySQL group without quorum and ProxySQL without a backend."""
     database = make_database()
     proxy.answers = [Answer("^COMMIT$", code)]
     row = schema.uri.insert().values(username="a", domain="b", uri_user="c")
@@ -116,7 +116,7 @@ def test_an_error_that_nobody_knows_is_no_success(make_database, proxy, log, cod
     assert [event for _, event, _ in log.events] == ["database is away"]
 
 
-def test_who_is_not_written_for_an_unknown_reason_is_told_to_come_again(
+def test_register_gets_503_after_unknown_commit_error(
     address, mariadb, proxy, make_node, make_phone
 ):
     mode = 'mode = "single-instance-sql-write-through"\nwait_seconds = 1.0'
@@ -129,9 +129,7 @@ def test_who_is_not_written_for_an_unknown_reason_is_told_to_come_again(
     wait_for(lambda: phone.try_register("alice", cseq=2) == 200)
 
 
-def test_a_slow_question_of_a_policy_is_asked_once_and_is_its_own_trouble(
-    make_database, proxy, log
-):
+def test_slow_policy_query_is_not_retried_or_treated_as_outage(make_database, proxy, log):
     database = make_database(reading=True)
 
     def slow(connection: Connection) -> None:
@@ -145,7 +143,7 @@ def test_a_slow_question_of_a_policy_is_asked_once_and_is_its_own_trouble(
     assert log.events == []
 
 
-LIMITS = {  # for rows that others lock, for silence in a transaction, a question, and its rows
+LIMITS = {  # lock wait, idle in transaction, statement time and row limits
     "mysql": (
         "SELECT @@innodb_lock_wait_timeout, @@idle_transaction_timeout, @@max_statement_time,"
         " @@sql_select_limit",
@@ -160,7 +158,7 @@ LIMITS = {  # for rows that others lock, for silence in a transaction, a questio
 }
 
 
-def test_a_server_knows_our_limits_and_ends_a_password_that_another_tool_changes(sql_server, log):
+def test_session_limits_apply_and_trigger_clears_stale_hashes(sql_server, log):
     url = sql_server.url("limits")
     assert "trigger sipherd_one_password made" in create(url)
     assert create(url) == []
@@ -180,7 +178,7 @@ def test_a_server_knows_our_limits_and_ends_a_password_that_another_tool_changes
     database.close()
 
 
-def test_tables_are_made_where_each_needs_a_primary_key(mariadb):
+def test_tables_are_created_with_forced_primary_keys(mariadb):
     mariadb.sql("SET GLOBAL innodb_force_primary_key = ON")
     try:
         url = mariadb.url("with_keys")
@@ -190,10 +188,10 @@ def test_tables_are_made_where_each_needs_a_primary_key(mariadb):
         mariadb.sql("SET GLOBAL innodb_force_primary_key = OFF")
 
 
-# -- loadtests/reliability/outage.py in short: dead, and hung, under REGISTERs and calls -----------
+# -- Short version of loadtests/reliability/outage.py: a dead and a hung database under load -------
 
 
-def test_users_and_calls_go_on_without_a_database(mariadb, tmp_path):
+def test_registrations_and_calls_continue_during_database_outage(mariadb, tmp_path):
     url = mariadb.url("outage_run")
     create(url)
     enter_users(mariadb, 30, "outage_run")
@@ -213,16 +211,16 @@ def test_users_and_calls_go_on_without_a_database(mariadb, tmp_path):
     assert run.found["registered"] == 60
 
 
-# -- PostgreSQL behind pgbouncer, which gives each transaction any session ------------------------
+# -- PostgreSQL behind PgBouncer in transaction pooling mode --------------------------------------
 
 
 @pytest.fixture
 def pgbouncer(postgresql: PostgreSql, tmp_path: Path) -> Iterator[str]:
-    """The URL of a database with empty tables, by way of two sessions."""
+    """The URL of a database with empty tables, through a pool of two sessions."""
     url = make_url(postgresql.prepared("bounced"))
     port = free_port()
     for folder in (tmp_path, tmp_path.parent, tmp_path.parent.parent):
-        folder.chmod(0o755)  # the server is another user's
+        folder.chmod(0o755)  # PgBouncer runs as another user
     (tmp_path / "users").write_text(f'"{url.username}" "{url.password}"\n')
     (tmp_path / "pgbouncer.ini").write_text(
         f"[databases]\n* = host=127.0.0.1 port={postgresql.port}\n[pgbouncer]\n"
@@ -238,11 +236,11 @@ def pgbouncer(postgresql: PostgreSql, tmp_path: Path) -> Iterator[str]:
     process.wait()
 
 
-def test_phones_and_policies_by_way_of_pgbouncer(pgbouncer, postgresql, make_node, make_phone):
+def test_write_through_works_behind_pgbouncer(pgbouncer, postgresql, make_node, make_phone):
     node = make_node(f'urls = ["{pgbouncer}"]\n{THROUGH}').start()
     phones = [make_phone(node) for _ in range(3)]
     wait_for(lambda: phones[0].try_register("first") == 200)
-    for cseq in range(1, 12):  # beyond what makes the driver prepare a statement
+    for cseq in range(1, 12):  # past the driver's threshold for preparing a statement
         for number, phone in enumerate(phones):
             assert phone.try_register(f"user{number}", cseq=cseq) == 200
     expected = {"first": 1, "user0": 11, "user1": 11, "user2": 11}

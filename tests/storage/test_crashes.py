@@ -1,4 +1,4 @@
-"""Whatever is killed, stopped, refused or full: a 200 is in the table, and phones go on."""
+"""Database crashes, hangs and errors lose no confirmed binding and do not stop service."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from workers.storage.setup import create
 
 THROUGH = 'mode = "single-instance-sql-write-through"'
 BACK = 'mode = "single-instance-sql-write-back"'
-DEATHS = 5  # loadtests/reliability/durability.py dies a hundred times
+DEATHS = 5  # loadtests/reliability/durability.py does 100
 
 
 def usernames(url: str) -> set[str]:
@@ -27,11 +27,13 @@ def usernames(url: str) -> set[str]:
 
 
 def promises(answer: Packet) -> set[str]:
-    """Whom an answer promises to be registered."""
+    """Return the user that a response confirms as registered, if it is a 200."""
     return {answer.get("call-id").removeprefix("call-")} if answer.status == 200 else set()
 
 
-def test_no_200_is_lost_when_databases_and_servers_are_killed(sql_server, make_node, make_phone):
+def test_no_confirmed_binding_is_lost_when_database_or_server_is_killed(
+    sql_server, make_node, make_phone
+):
     url = sql_server.url("kills")
     create(url)
     node = make_node(f'urls = ["{url}"]\n{THROUGH}\nwait_seconds = 1.0').start()
@@ -41,7 +43,7 @@ def test_no_200_is_lost_when_databases_and_servers_are_killed(sql_server, make_n
         phone = make_phone(node)
         for number in range(60):
             phone.send(register(f"d{death}n{number}", phone.port))
-        for _ in range(chance.randrange(5, 40)):  # and then, in the midst of it
+        for _ in range(chance.randrange(5, 40)):  # kill in the middle of the burst
             promised |= promises(phone.final())
         if death % 2:
             node.kill()
@@ -59,7 +61,7 @@ def test_no_200_is_lost_when_databases_and_servers_are_killed(sql_server, make_n
     assert len(promised) > DEATHS * 3
 
 
-def test_a_silent_database_costs_503_and_nothing_else(sql_server, make_node, make_phone):
+def test_hung_database_causes_only_503(sql_server, make_node, make_phone):
     url = sql_server.url("silent")
     create(url)
     node = make_node(f'urls = ["{url}"]\n{THROUGH}\nwait_seconds = 0.3').start()
@@ -81,7 +83,7 @@ def test_a_silent_database_costs_503_and_nothing_else(sql_server, make_node, mak
     assert node.count("storage:parked_late") >= 20
 
 
-def test_refused_logins_are_an_outage_and_no_secret_is_told(mariadb, make_node, make_phone):
+def test_rejected_database_login_is_outage_and_hides_password(mariadb, make_node, make_phone):
     url = mariadb.url("login")
     create(url)
     mariadb.sql(f"ALTER USER '{USER}'@'127.0.0.1' IDENTIFIED BY 'another'")
@@ -104,7 +106,7 @@ def test_refused_logins_are_an_outage_and_no_secret_is_told(mariadb, make_node, 
 
 
 def test_a_full_disk_is_an_outage(mariadb, make_node, make_phone):
-    """A MEMORY table at its limit refuses a row as a full disk does: 1114, the table is full."""
+    """A full MEMORY table gives the same error as a full disk: 1114, table is full."""
     url = mariadb.url("full")
     create(url)
     mariadb.sql(
@@ -144,7 +146,9 @@ def test_failover_and_fail_back(mariadb, tmp_path, make_node, make_phone):
     assert usernames(second) == {"alice", "bob"}
 
 
-def test_parallel_writes_and_catches_up(mariadb, tmp_path, make_node, make_phone):
+def test_parallel_mode_writes_both_databases_and_catches_up(
+    mariadb, tmp_path, make_node, make_phone
+):
     first, second = mariadb.url("left"), f"sqlite:///{tmp_path}/right.db"
     create(first)
     create(second)
@@ -166,9 +170,7 @@ SIGNAL SQLSTATE '45000' SET MYSQL_ERRNO = 31000, MESSAGE_TEXT = 'barred by the o
 
 
 @pytest.mark.parametrize("mode", ["single-instance-sql-write-through", "sql-only"])
-def test_a_row_that_the_database_refuses_does_not_hold_up_others(
-    mode, mariadb, make_node, make_phone
-):
+def test_rejected_row_does_not_block_other_writes(mode, mariadb, make_node, make_phone):
     name = mode.replace("-", "_")
     url = mariadb.url(name)
     create(url)
@@ -198,8 +200,8 @@ def test_a_row_that_the_database_refuses_does_not_hold_up_others(
 
 
 @pytest.mark.parametrize("signal_number", [signal.SIGSTOP, signal.SIGKILL])
-def test_the_packet_path_does_not_notice(mariadb, make_node, make_phone, signal_number):
-    """In write-back an outage is nobody's business but the storage process's."""
+def test_write_back_outage_does_not_affect_requests(mariadb, make_node, make_phone, signal_number):
+    """In write-back mode only the storage process is affected by an outage."""
     url = mariadb.url("outage")
     create(url)
     node = make_node(f'urls = ["{url}"]\n{BACK}\ninterval_seconds = 0.1').start()

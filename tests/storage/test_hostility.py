@@ -1,4 +1,4 @@
-"""Databases that others have changed, locked, or filled with nonsense."""
+"""Databases that other programs have altered, locked or filled with invalid data."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from workers.control.client import ask
 from workers.storage.setup import create, upgrade
 
 THROUGH = 'mode = "single-instance-sql-write-through"\nwait_seconds = 0.3'
-PATIENT = THROUGH.replace("0.3", "15")  # where the first answer has to be a 200
+PATIENT = THROUGH.replace("0.3", "15")  # for tests whose first response must be a 200
 
 
 @pytest.fixture
@@ -38,7 +38,7 @@ def sql(engine: Engine) -> Callable[[str], None]:
     "damage",
     ["ALTER TABLE location RENAME TO elsewhere", "ALTER TABLE location DROP COLUMN kv_store"],
 )
-def test_a_table_that_does_not_fit_is_an_outage(url, sql, rows, damage, make_node, make_phone):
+def test_incompatible_location_table_is_an_outage(url, sql, rows, damage, make_node, make_phone):
     node = make_node(f'urls = ["{url}"]\n{THROUGH}').start()
     phone = make_phone(node)
     wait_for(lambda: phone.try_register("alice") == 200)
@@ -57,9 +57,7 @@ def test_a_table_that_does_not_fit_is_an_outage(url, sql, rows, damage, make_nod
     assert node.ctl("ul_sync") == "OK"
 
 
-def test_without_the_table_of_calls_phones_are_written(
-    url, sql, rows, make_node, make_phone, sides
-):
+def test_bindings_are_written_without_dialog_table(url, sql, rows, make_node, make_phone, sides):
     node = make_node(f'urls = ["{url}"]\n{PATIENT}', SETTINGS.format(mode="realtime", more=""))
     (node.folder / "policy.py").write_text(POLICY)
     node.start()
@@ -78,7 +76,7 @@ def test_without_the_table_of_calls_phones_are_written(
     wait_for(lambda: len(rows("SELECT * FROM dialog")) == 1)
 
 
-def test_a_database_that_may_only_be_read(mariadb, make_node, make_phone):
+def test_read_only_database_causes_503_until_writable(mariadb, make_node, make_phone):
     url = mariadb.url("readonly")
     create(url)
     node = make_node(f'urls = ["{url}"]\n{THROUGH}').start()
@@ -92,7 +90,7 @@ def test_a_database_that_may_only_be_read(mariadb, make_node, make_phone):
     assert mariadb.sql("SELECT COUNT(*) FROM location", "readonly") == "3\n"
 
 
-def test_a_sqlite_file_that_another_program_has_locked(tmp_path, make_node, make_phone):
+def test_locked_sqlite_file_causes_503_until_unlocked(tmp_path, make_node, make_phone):
     url = f"sqlite:///{tmp_path}/locked.db"
     create(url)
     node = make_node(f'urls = ["{url}"]\n{THROUGH}').start()
@@ -112,8 +110,8 @@ def usernames(path: Path) -> set[object]:
         return {row[0] for row in database.execute("SELECT username FROM location")}
 
 
-def test_two_servers_on_one_table(url, rows, make_node, make_phone):
-    """Neither replaces nor deletes what only the other knows."""
+def test_two_servers_share_one_location_table(url, rows, make_node, make_phone):
+    """Neither server replaces or deletes rows that only the other knows."""
     nodes = [make_node(f'urls = ["{url}"]\n{PATIENT}').start() for _ in range(2)]
     phones = [make_phone(node) for node in nodes]
     for number in range(20):
@@ -126,8 +124,8 @@ def test_two_servers_on_one_table(url, rows, make_node, make_phone):
     assert len(rows("SELECT * FROM location")) == 39
 
 
-def test_rows_of_any_type(tmp_path, make_node, make_phone):
-    """SQLite takes anything into any column, and people have tables without constraints."""
+def test_values_of_any_type_do_not_crash_loading(tmp_path, make_node, make_phone):
+    """SQLite accepts any value in any column, and some tables have no constraints."""
     path = tmp_path / "odd.db"
     create(f"sqlite:///{path}")
     database = sqlite3.connect(path)
@@ -160,7 +158,7 @@ def test_rows_of_any_type(tmp_path, make_node, make_phone):
     assert "alice" in usernames(path)
 
 
-def test_the_storage_process_is_killed_at_any_moment(url, rows, make_node, make_phone, sides):
+def test_storage_process_can_be_killed_at_any_moment(url, rows, make_node, make_phone, sides):
     node = make_node(f'urls = ["{url}"]\n{THROUGH}', SETTINGS.format(mode="realtime", more=""))
     (node.folder / "policy.py").write_text(POLICY)
     node.start()

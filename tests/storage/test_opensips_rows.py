@@ -1,4 +1,4 @@
-"""Rows as OpenSIPS 3.6.8 wrote them: used, kept, and given back as it needs them."""
+"""Rows written by OpenSIPS 3.6.8 are loaded, preserved and written back compatibly."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ async def on_request(request):
 
 
 class Database:
-    """A database in which OpenSIPS has worked, an hour before its calls and contacts run out."""
+    """A recorded OpenSIPS database whose dialogs and contacts expire in an hour."""
 
     def __init__(self, mariadb: MariaDb, name: str) -> None:
         self.server, self.name, self.url = mariadb, name, mariadb.url(name)
@@ -61,7 +61,7 @@ def database(mariadb: MariaDb, request: pytest.FixtureRequest) -> Database:
     return Database(mariadb, re.sub(r"\W", "_", request.node.name)[-60:])
 
 
-def test_a_call_goes_on(database, make_node, sides):
+def test_opensips_dialog_continues_after_migration(database, make_node, sides):
     node = make_node(f'urls = ["{database.url}"]', SETTINGS.format(mode="realtime", more=""))
     (node.folder / "policy.py").write_text(POLICY)
     caller, callee = sides(node)
@@ -81,7 +81,7 @@ def test_a_call_goes_on(database, make_node, sides):
     assert node.ctl("profile_get_size", profile="caller")["Profile"]["count"] == 2
 
     def ask(sender: Phone, method: str, cseq: int, did: str) -> int:
-        """The status of the answer."""
+        """Send an in-dialog request and return the response status."""
         ends = [f"<sip:{user}@example.com>;tag=answered-{user[0]}" for user in ("alice", "bob")]
         receiver = callee if sender is caller else caller
         names = ends if sender is caller else ends[::-1]
@@ -112,7 +112,7 @@ def test_a_call_goes_on(database, make_node, sides):
     )
 
 
-def test_what_only_opensips_uses_is_kept(database, make_node, make_phone):
+def test_opensips_only_columns_are_preserved(database, make_node, make_phone):
     bob = "username = 'bob'"
     more = "cflags = 'PUSH', flags = 4, kv_store = '{\"color\":7}'"
     database.server.sql(f"UPDATE location SET {more} WHERE {bob}", database.name)
@@ -131,7 +131,7 @@ def test_what_only_opensips_uses_is_kept(database, make_node, make_phone):
     assert after["contact_id"] >> 46 == before["contact_id"] >> 46  # type: ignore[operator]
 
 
-def test_a_domain_is_the_same_however_it_is_written(database, make_node, make_phone):
+def test_domain_case_and_trailing_dot_are_normalised(database, make_node, make_phone):
     node = make_node(f'urls = ["{database.url}"]\n{THROUGH}')
     phone = make_phone(node)
     bob = "username = 'bob'"
@@ -141,10 +141,10 @@ def test_a_domain_is_the_same_however_it_is_written(database, make_node, make_ph
     wait_for(lambda: node.ctl("db_status")["loaded"])
     assert node.is_registered("bob@example.com")
     assert phone.try_register("bob") == 200
-    assert database.row("location", bob)["domain"] == "example.com"  # and there is no other
+    assert database.row("location", bob)["domain"] == "example.com"  # and there is no second row
 
 
-def test_check_tells_what_would_differ(database, tmp_path):
+def test_check_reports_differences_from_opensips(database, tmp_path):
     database.server.sql(
         "UPDATE location SET domain = NULL, kv_store = NULL,"
         " last_modified = FROM_UNIXTIME(expires - 45);"
@@ -174,8 +174,8 @@ def test_check_tells_what_would_differ(database, tmp_path):
     ]
 
 
-def test_rows_without_domains_stay_without(database, make_node, make_phone):
-    """OpenSIPS with `use_domain` 0 knows users by their names alone, and hashes those."""
+def test_use_domain_false_keeps_domain_null(database, make_node, make_phone):
+    """With `use_domain` 0, OpenSIPS identifies and hashes users by name only."""
     database.server.sql("UPDATE location SET domain = NULL", database.name)
     node = make_node(f'urls = ["{database.url}"]\n{THROUGH}\nuse_domain = false').start()
     wait_for(lambda: node.ctl("db_status")["loaded"])
@@ -190,8 +190,8 @@ def test_rows_without_domains_stay_without(database, make_node, make_phone):
     assert node.is_registered("dora@example.com")
 
 
-def test_who_has_left_meanwhile_is_gone(database, make_node, make_phone):
-    """After a stop in good order the next start believes the database, unless that is another."""
+def test_row_deleted_while_stopped_stays_deleted(database, make_node, make_phone):
+    """After a clean stop the database takes precedence, unless it was replaced meanwhile."""
     node = make_node(f'urls = ["{database.url}"]\n{THROUGH}').start()
     phone = make_phone(node)
     for user in ("ann", "ben"):
@@ -200,7 +200,7 @@ def test_who_has_left_meanwhile_is_gone(database, make_node, make_phone):
         assert node.stop() == 0
         gone = "ben" if is_restored else "ann"
         database.server.sql(f"DELETE FROM location WHERE username = '{gone}'", database.name)
-        if is_restored:  # a copy of yesterday
+        if is_restored:  # simulates restoring an old backup
             database.server.sql("DELETE FROM sipherd_removed", database.name)
         node.start()
         wait_for(lambda: node.ctl("db_status")["loaded"])
@@ -209,7 +209,7 @@ def test_who_has_left_meanwhile_is_gone(database, make_node, make_phone):
     wait_for(lambda: "ben" in database.server.sql("SELECT username FROM location", database.name))
 
 
-# -- A database as OpenSIPS 3.x's own scripts make it, with what people's phones leave in it ------
+# -- A database created by the OpenSIPS 3.x scripts, with unusual rows from real phones -----------
 
 
 COLUMNS = """
@@ -260,7 +260,7 @@ ROWS: list[dict[str, object]] = [
 
 @pytest.fixture
 def opensips_url(empty_url: str) -> str:
-    """The URL of a database in which OpenSIPS has worked."""
+    """The URL of a database with OpenSIPS' location table and `ROWS`."""
     engine = make_engine(make_url(empty_url))
     kind = {"mysql": "mariadb"}.get(name := make_url(empty_url).get_backend_name(), name)
     with engine.begin() as connection:
@@ -286,7 +286,7 @@ def contents(url: str) -> list[tuple[object, ...]]:
         return [tuple(row) for row in found]
 
 
-def test_its_rows_are_loaded_and_left_as_they_are(opensips_url, make_node):
+def test_opensips_rows_are_loaded_and_left_unchanged(opensips_url, make_node):
     before = contents(opensips_url)
     mode = 'mode = "single-instance-sql-write-through"'
     node = make_node(f'urls = ["{opensips_url}"]\n{mode}').start()
@@ -313,7 +313,7 @@ def test_its_rows_are_loaded_and_left_as_they_are(opensips_url, make_node):
     assert [row for row in before if row[1] != "past"] == after, "only what ran out has gone"
 
 
-def test_setup_makes_what_is_missing_and_no_more(opensips_url):
+def test_create_adds_only_missing_tables(opensips_url):
     before = contents(opensips_url)
     assert "table dialog is missing" in check(opensips_url)
     assert "table dialog made" in create(opensips_url)
@@ -322,13 +322,13 @@ def test_setup_makes_what_is_missing_and_no_more(opensips_url):
     assert contents(opensips_url) == before
 
 
-def test_nobody_else_reads_the_passwords(tmp_path):
+def test_sqlite_file_is_not_world_readable(tmp_path):
     create(f"sqlite:///{tmp_path}/users.db")
     assert (tmp_path / "users.db").stat().st_mode & 0o007 == 0
 
 
-def test_a_table_of_opensips_3_4_stays_one(tmp_path, mariadb):
-    """It does not start with another version of `domain` than its own."""
+def test_opensips_3_4_domain_table_is_not_upgraded(tmp_path, mariadb):
+    """OpenSIPS 3.4 would not start with a newer version of the `domain` table."""
     for url in (f"sqlite:///{tmp_path}/old.db", mariadb.url("old")):
         create(url)
         engine = make_engine(make_url(url))
@@ -346,8 +346,8 @@ def test_a_table_of_opensips_3_4_stays_one(tmp_path, mariadb):
         engine.dispose()
 
 
-def test_what_upgrade_cannot_mend_is_said(mariadb, make_node):
-    """The location table of 2.2 has dates; a narrow column loses registrations."""
+def test_upgrade_reports_what_it_cannot_fix(mariadb, make_node):
+    """OpenSIPS 2.2 stores `expires` as a date, and a narrow column loses registrations."""
     url = mariadb.url("narrow_and_old")
     create(url)
     mariadb.sql(
@@ -375,7 +375,7 @@ def test_what_upgrade_cannot_mend_is_said(mariadb, make_node):
 
 
 @pytest.mark.parametrize("word", ["never", "2030-01-01 00:00:00", b"\xff", "1e9"])
-def test_an_expiry_that_is_no_number_is_over(word):
+def test_non_numeric_expires_counts_as_expired(word):
     row = dict.fromkeys([column.name for column in schema.location.columns])
     row |= {"contact": "sip:a@b", "username": "a", "expires": word}
     reader = RowReader(b"example.com", lambda _: 0)

@@ -1,4 +1,4 @@
-"""What policies read by `sql_query`: with real databases, slow ones, dead ones, and a busy node."""
+"""`sql_query` in policies, with real, slow and unreachable databases and a busy node."""
 
 from __future__ import annotations
 
@@ -69,17 +69,17 @@ def policy(node: Node, url: str) -> None:
 
 
 def reason(phone: Phone, user: str) -> str:
-    """What the policy answers to an OPTIONS for this user."""
+    """Send OPTIONS for a user and return the policy's reason phrase."""
     phone.send(phone.request("OPTIONS", f"sip:{user}@example.com"))
     return said(phone)
 
 
 def said(phone: Phone) -> str:
-    """The next answer's reason."""
+    """Return the reason phrase of the next final response."""
     return phone.final().first.removeprefix("SIP/2.0 200 ")
 
 
-def test_policies_read_a_database(url, engine, make_node, make_phone):
+def test_sql_query_returns_rows_and_failures(url, engine, make_node, make_phone):
     fill(engine)
     node = make_node(f'urls = ["{url}"]', '[routing]\nscript = "policy.py"')
     policy(node, url)
@@ -101,16 +101,16 @@ def test_policies_read_a_database(url, engine, make_node, make_phone):
     assert node.count("sipherd:sql_query_failures") == 3
 
 
-def test_nothing_is_written(url, engine, rows):
+def test_read_only_connection_rejects_writes(url, engine, rows):
     fill(engine)
     database = Database(url, cast(Log, KeptLog()), reading=True)
-    with pytest.raises(BadStatement):  # a trouble of this policy alone
+    with pytest.raises(BadStatement):  # affects only this policy, not the database's state
         database.transaction(lambda each: each.execute(text("DELETE FROM routes")))
     assert len(rows("SELECT * FROM routes")) == 200
     database.close()
 
 
-def test_slow_queries_hold_up_nobody(url, engine, make_node, make_phone):
+def test_slow_queries_do_not_block_registrations(url, engine, make_node, make_phone):
     fill(engine)
     storage = f'urls = ["{url}"]\nmode = "single-instance-sql-write-through"'
     node = make_node(storage, '[routing]\nscript = "policy.py"')
@@ -129,7 +129,7 @@ def test_slow_queries_hold_up_nobody(url, engine, make_node, make_phone):
     assert node.storage_pid() == storage_pid
 
 
-def test_a_database_that_is_away_is_a_failure_and_no_more(mariadb, make_node, make_phone):
+def test_unreachable_database_only_fails_the_query(mariadb, make_node, make_phone):
     url = mariadb.url("queried")
     create(url)
     node = make_node(f'urls = ["{url}"]', '[routing]\nscript = "policy.py"')
@@ -159,7 +159,7 @@ async def on_request(request):
 """
 
 
-def test_policies_change_rows(url, engine, rows, make_node, make_phone):
+def test_sql_execute_changes_rows(url, engine, rows, make_node, make_phone):
     fill(engine)
     node = make_node(f'urls = ["{url}"]', '[routing]\nscript = "policy.py"')
     (node.folder / "policy.py").write_text(CHANGING)
@@ -182,7 +182,7 @@ async def on_request(request):
 """
 
 
-def test_numbers_by_the_table_dialplan(url, engine, make_node, make_phone):
+def test_translate_uses_dialplan_table(url, engine, make_node, make_phone):
     node = make_node(f'urls = ["{url}"]', '[routing]\nscript = "policy.py"')
     (node.folder / "policy.py").write_text(TRANSLATING)
     phone = make_phone(node.start())

@@ -1,4 +1,4 @@
-"""Two databases that tell each other what was written into them, by whatever means."""
+"""Replication of provisioned rows between two databases, however they were written."""
 
 from __future__ import annotations
 
@@ -18,13 +18,13 @@ from workers.storage.provisioning import ProvisionedRows
 from workers.storage.setup import with_database
 from workers.storage.subscribers import add_user
 
-# The statements are the same for both kinds of databases; tables take a second on the other.
+# The SQL is the same for all databases, and SQLite is much faster to set up.
 on_sqlite = only_on("sqlite")
 USERS = "SELECT username, ha1 FROM subscriber ORDER BY username"
 
 
 class Node:
-    """A node's database, and the part of its storage process that looks after it."""
+    """A node's database and the storage component that replicates its provisioned rows."""
 
     clock = 1_000_000
 
@@ -64,7 +64,7 @@ class Node:
 
 
 def meet(*nodes: Node) -> None:
-    """As often as it takes when all are in reach; then nobody has anything new."""
+    """Exchange changes between all nodes and assert that they have converged."""
     for _ in range(2):
         for node in nodes:
             node.look()
@@ -80,7 +80,7 @@ def meet(*nodes: Node) -> None:
 def urls(
     request: pytest.FixtureRequest, url: str, templates: Templates, tmp_path: Any
 ) -> tuple[str, str]:
-    """Two databases: files, or one on each kind of server and one on MariaDB."""
+    """Two databases: two SQLite files, or the parametrised server and MariaDB."""
     if url.startswith("sqlite"):
         return url, templates.in_file(tmp_path / "second.db")
     name = f"{url.rpartition('/')[2]}b"
@@ -96,7 +96,7 @@ def pair(urls: tuple[str, str]) -> Iterator[tuple[Node, Node]]:
     two.rows.close()
 
 
-def test_whatever_is_written_reaches_the_other(pair):
+def test_all_changes_replicate_to_the_other_database(pair):
     one, two = pair
     add_user(one.url, "alice", "example.com", "example.com", "secret")
     one.sql("INSERT INTO domain (domain) VALUES ('example.com')")
@@ -118,7 +118,7 @@ def test_whatever_is_written_reaches_the_other(pair):
 
 
 @on_sqlite
-def test_the_later_write_wins_also_of_a_node_that_was_away(pair):
+def test_later_write_wins_even_from_disconnected_node(pair):
     one, two = pair
     one.sql(
         "INSERT INTO subscriber (username, domain, ha1) VALUES ('a', 'x', '1'), ('b', 'x', '1')"
@@ -135,7 +135,7 @@ def test_the_later_write_wins_also_of_a_node_that_was_away(pair):
 
 
 @on_sqlite
-def test_what_is_written_while_nobody_runs_is_found_at_the_start(pair):
+def test_changes_made_while_stopped_are_detected_at_start(pair):
     one, two = pair
     one.sql(
         "INSERT INTO subscriber (username, domain, ha1) VALUES ('a', 'x', '1'), ('b', 'x', '1')"
@@ -150,7 +150,7 @@ def test_what_is_written_while_nobody_runs_is_found_at_the_start(pair):
 
 
 @on_sqlite
-def test_several_rows_of_one_key_stay_together(pair):
+def test_rows_with_same_key_replicate_together(pair):
     one, two = pair
     columns = "ruleid, groupid, prefix, priority, gwlist"
     for number, priority in ((1, 1), (2, 2), (5 * PAGE, 2)):
@@ -167,20 +167,20 @@ def test_several_rows_of_one_key_stay_together(pair):
 
 
 @on_sqlite
-def test_a_row_that_was_just_changed_here_is_not_written_over(pair):
+def test_undetected_local_change_is_not_overwritten(pair):
     one, two = pair
     one.sql("INSERT INTO subscriber (username, domain, ha1) VALUES ('a', 'x', '1')")
     meet(one, two)
     one.sql("UPDATE subscriber SET ha1 = 'one'")
     one.look()
     two.sql("UPDATE subscriber SET ha1 = 'two'")
-    two.ask(one)  # before it has looked at its own tables
+    two.ask(one)  # before it has scanned its own tables
     assert two.sql(USERS) == [("a", "two")]
     meet(one, two)
     assert one.sql(USERS) == two.sql(USERS) == [("a", "two")]
 
 
-def test_a_table_with_other_columns_gets_what_it_has_room_for(pair):
+def test_only_common_columns_are_replicated(pair):
     one, two = pair
     one.sql("ALTER TABLE subscriber ADD COLUMN email VARCHAR(64) DEFAULT ''")
     one.sql("INSERT INTO subscriber (username, domain, email) VALUES ('a', 'x', 'a@x')")
@@ -192,7 +192,7 @@ def test_a_table_with_other_columns_gets_what_it_has_room_for(pair):
 
 
 @on_sqlite
-def test_a_new_database_gets_everything(pair):
+def test_new_database_gets_all_rows(pair):
     one, two = pair
     users = ", ".join(f"('u{number:04}', 'x', '{'h' * 64}')" for number in range(1_000))
     one.sql(f"INSERT INTO subscriber (username, domain, ha1) VALUES {users}")
@@ -207,7 +207,7 @@ def test_a_new_database_gets_everything(pair):
 
 
 @on_sqlite
-def test_a_table_of_ones_own_whose_key_is_a_text(urls):
+def test_custom_table_with_text_key_is_replicated(urls):
     nodes = []
     for number, url in enumerate(urls, 1):
         node = Node(number, url, ("customers",))
@@ -227,7 +227,7 @@ def test_a_table_of_ones_own_whose_key_is_a_text(urls):
 
 
 @only_on("sqlite", "postgresql")
-def test_a_table_that_is_gone_holds_up_no_other(url, templates, tmp_path):
+def test_dropped_table_does_not_block_others(url, templates, tmp_path):
     second = templates.in_file(tmp_path / "second.db")
     one, two = (Node(at, each, ("domain", "address")) for at, each in enumerate((url, second), 1))
     one.sql("INSERT INTO address (ip) VALUES ('192.0.2.7')"), one.look()

@@ -1,4 +1,4 @@
-"""Registrations in real Redis servers: replicas that take over, and servers that cannot be used."""
+"""Registrations in real Redis servers, including replica promotion and unusable servers."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def replica(redis_server: RedisServer, tmp_path: Path) -> Iterator[RedisServer]:
 
 @pytest.fixture
 def sentinel(redis_server: RedisServer, tmp_path: Path) -> Iterator[None]:
-    """Promotes the replica when the server is gone."""
+    """A Redis Sentinel that promotes the replica when the primary fails."""
     file = tmp_path / "sentinel.conf"
     port = free_port()
     file.write_text(SENTINEL.format(port=port, master=redis_server.port, password=PASSWORD))
@@ -63,7 +63,7 @@ def sentinel(redis_server: RedisServer, tmp_path: Path) -> Iterator[None]:
 
 @pytest.fixture
 def make_nodes(make_node: MakeNode) -> MakeNodes:
-    """Two nodes with these databases."""
+    """A factory of two nodes that use the given databases."""
 
     def make(*urls: str, more: str = "") -> list[Node]:
         nodes = []
@@ -85,7 +85,9 @@ def know(nodes: list[Node], users: set[str]) -> bool:
 
 
 @pytest.mark.parametrize("promoted_by", ["operator", "sentinel"])
-def test_a_replica_takes_over(promoted_by, request, redis_server, replica, make_nodes, make_phone):
+def test_promoted_replica_takes_over(
+    promoted_by, request, redis_server, replica, make_nodes, make_phone
+):
     nodes = make_nodes(redis_server.address(), replica.address())
     phones = [make_phone(node) for node in nodes]
     assert [phone.try_register(f"before{at}") for at, phone in enumerate(phones)] == [200, 200]
@@ -102,7 +104,7 @@ def test_a_replica_takes_over(promoted_by, request, redis_server, replica, make_
     assert phones[1].try_register("after") == 200
     wait_for(lambda: know(nodes, {"before0", "before1", "after"}))
     assert set(replica.registered()) == {"before0", "before1", "after"}
-    if promoted_by == "operator":  # and has started the old server by mistake
+    if promoted_by == "operator":  # the operator has also restarted the old primary by mistake
         redis_server.start()
         nodes[0].stop()
         nodes[0].start()
@@ -112,7 +114,7 @@ def test_a_replica_takes_over(promoted_by, request, redis_server, replica, make_
         assert database(nodes[1], 1)["in_use"]
 
 
-def test_a_server_that_has_lost_everything_is_told_again(redis_server, make_nodes, make_phone):
+def test_bindings_are_rewritten_after_redis_loses_data(redis_server, make_nodes, make_phone):
     nodes = make_nodes(redis_server.address())
     for at, node in enumerate(nodes):
         assert make_phone(node).try_register(f"u{at}") == 200
@@ -122,14 +124,14 @@ def test_a_server_that_has_lost_everything_is_told_again(redis_server, make_node
     wait_for(lambda: set(redis_server.registered()) == {"u0", "u1"})
 
 
-def test_the_store_forgets_who_has_run_out(redis_server, make_nodes, make_phone):
+def test_redis_key_expires_with_the_binding(redis_server, make_nodes, make_phone):
     phone = make_phone(make_nodes(redis_server.address())[0])
     assert phone.try_register("alice", expires=600) == 200
     assert 600 < redis_server.do("TTL", "sipherd:location:alice@example.com") <= 660
 
 
-def test_registrations_beside_sql(redis_server, make_nodes, make_phone, tmp_path):
-    """They are in the store alone; users and all else are in the database with tables."""
+def test_redis_and_sql_can_be_used_together(redis_server, make_nodes, make_phone, tmp_path):
+    """Registrations are only in Redis; subscribers and everything else are in SQL."""
     url = f"sqlite:///{tmp_path}/users.db"
     create(url)
     add_user(url, "alice", "example.com", "example.com", "secret")
@@ -155,7 +157,7 @@ def certificate(tmp_path: Path) -> Path:
     return file
 
 
-def test_by_tls(certificate, make_nodes, make_phone, tmp_path):
+def test_redis_over_tls(certificate, make_nodes, make_phone, tmp_path):
     files = ("--tls-cert-file", "--tls-key-file", "--tls-ca-cert-file")
     options = [word for name in files for word in (name, str(certificate))]
     port = free_port()
@@ -178,7 +180,7 @@ def test_by_tls(certificate, make_nodes, make_phone, tmp_path):
         server.stop()
 
 
-def test_news_say_whether_they_are_all(redis_server):
+def test_change_stream_reports_whether_it_is_complete(redis_server):
     store = Store(redis_server.address(), LOG)
     assert (store.ask(store.written_at), store.ask(store.news, "0-0")) == (0, ({}, "0-0", True))
     for place, aor in (("7-0", "a"), ("8-0", "b"), ("9-1", "c")):
@@ -190,7 +192,7 @@ def test_news_say_whether_they_are_all(redis_server):
     store.close()
 
 
-def test_a_server_that_cannot_be_used_is_a_sentence(redis_server, replica):
+def test_unusable_redis_server_gives_clear_error(redis_server, replica):
     url = redis_server.address()
     assert check(url) == []
     redis_server.do("CONFIG", "SET", "maxmemory-policy", "allkeys-lru")

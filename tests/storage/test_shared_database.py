@@ -1,4 +1,4 @@
-"""Two servers on one database, and all of it fails: `loadtests.reliability.shared_database`."""
+"""Short runs of `loadtests.reliability.shared_database`: two servers on one failing database."""
 
 from __future__ import annotations
 
@@ -7,12 +7,12 @@ from loadtests.nodes.servers import wait_for
 from loadtests.reliability.shared_database import run
 
 
-def test_two_servers_keep_what_phones_were_told(shared_store, tmp_path):
+def test_two_servers_keep_confirmed_bindings_under_faults(shared_store, tmp_path):
     assert run(tmp_path, shared_store, "write-through", rounds=2, users=30, seed=3) == []
 
 
-def test_who_was_cut_off_learns_what_the_other_server_wrote(shared_store, make_node, make_phone):
-    """The phones that went to the other server are known to this one, without a start."""
+def test_reconnected_server_loads_bindings_written_by_other(shared_store, make_node, make_phone):
+    """The server learns of the other's registrations without a restart."""
     url = shared_store.prepared("cut")
     cable = shared_store.cable()
     by_cable = url.replace(f":{shared_store.port}/", f":{cable.port}/") + shared_store.impatient

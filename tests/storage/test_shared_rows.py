@@ -1,4 +1,4 @@
-"""Nodes with one MariaDB among them: rights that are missing, other time zones, locks."""
+"""Nodes that share one MariaDB, with missing privileges, different time zones and locks."""
 
 from __future__ import annotations
 
@@ -17,8 +17,8 @@ from workers.storage.circuit_breaker import Unavailable
 from workers.storage.database import Database
 
 
-def test_who_may_not_note_removals_goes_on_without(mariadb, tmp_path):
-    """A right that is missing makes one table useless, not the database."""
+def test_writes_continue_without_privilege_on_removals_table(mariadb, tmp_path):
+    """A missing privilege disables one table, not the whole database."""
     network = network_on(mariadb.url("few_rights"), tmp_path)
     mariadb.sql(
         "CREATE USER 'few'@'127.0.0.1' IDENTIFIED BY 'x';"
@@ -35,8 +35,8 @@ def test_who_may_not_note_removals_goes_on_without(mariadb, tmp_path):
     assert mariadb.sql("SELECT username FROM location", "few_rights") == "alice\n"
 
 
-def test_servers_in_different_zones_agree(mariadb, tmp_path, monkeypatch):
-    """A DATETIME says what NOW() does, in the database's zone, and decides nothing."""
+def test_servers_in_different_time_zones_agree(mariadb, tmp_path, monkeypatch):
+    """DATETIME values match NOW() in the database's time zone and affect no decision."""
     mariadb.sql("SET GLOBAL time_zone = '+05:30'")
     try:
         network = network_on(mariadb.url("zones"), tmp_path)
@@ -58,7 +58,7 @@ def test_servers_in_different_zones_agree(mariadb, tmp_path, monkeypatch):
         mariadb.sql("SET GLOBAL time_zone = 'SYSTEM'")
 
 
-def test_who_is_cut_off_while_writing_locks_nobody_out(mariadb, monkeypatch):
+def test_writer_cut_off_in_transaction_releases_its_locks(mariadb, monkeypatch):
     monkeypatch.setattr("workers.storage.database.SILENCE_S", 1)
     url = mariadb.url("locked")
     mariadb.sql("CREATE TABLE one (cell INT) SELECT 1 AS cell", "locked")

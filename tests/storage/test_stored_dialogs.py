@@ -1,4 +1,4 @@
-"""Calls outlive everything by their rows, in OpenSIPS' own shape."""
+"""Dialogs survive the loss of a node through rows in OpenSIPS' `dialog` table format."""
 
 from __future__ import annotations
 
@@ -29,14 +29,14 @@ def sizes(node: Node) -> list[int]:
 
 
 def lose_everything(node: Node) -> None:
-    """kill -9 of all processes, and the disk with the table files."""
+    """Kill all processes with SIGKILL and delete the table files."""
     node.kill()
     for file in (node.folder / "var").iterdir():
         if file.name != "secret":
             file.unlink()
 
 
-def test_calls_come_back_from_the_database(url, rows, make_node, sides):
+def test_dialogs_are_restored_from_database(url, rows, make_node, sides):
     node = node_with(make_node, url, "realtime")
     caller, callee = sides(node)
     calls = [Call(caller, callee, number) for number in range(5)]
@@ -69,11 +69,11 @@ def test_calls_come_back_from_the_database(url, rows, make_node, sides):
     wait_for(lambda: [r["callid"] for r in rows("SELECT * FROM dialog")] == [calls[3].call_id])
 
 
-def test_what_has_ended_does_not_come_back(url, rows, make_node, sides):
-    """Written late and killed before: the mapped table goes before the database."""
+def test_ended_dialog_is_not_restored_from_stale_row(url, rows, make_node, sides):
+    """After a crash before a delayed write, the mapped table takes precedence over the rows."""
     node = node_with(make_node, url, "delayed", "db_update_period = 3600")
     wait_for(lambda: node.ctl("db_status")["loaded"])
-    time.sleep(1.0)  # a table knows of each call that began in a later second than itself
+    time.sleep(1.0)  # the table is authoritative only for calls begun after its creation second
     caller, callee = sides(node)
     calls = [Call(caller, callee, number) for number in range(3)]
     assert rows("SELECT * FROM dialog") == []
@@ -90,8 +90,8 @@ def test_what_has_ended_does_not_come_back(url, rows, make_node, sides):
     def found() -> set[object]:
         return {row["callid"] for row in rows("SELECT * FROM dialog")}
 
-    wait_for(lambda: found() == up)  # unasked
-    # Whatever is noted after the start is pending for the rest of the period.
+    wait_for(lambda: found() == up)  # without an explicit flush
+    # Changes after the start stay pending for the rest of the update period.
     wait_for(lambda: node.ctl("ul_flush") and node.ctl("db_status")["databases"][0]["current"])
     assert found() == up
     assert sizes(node) == [3, 3]
@@ -119,7 +119,7 @@ def insert(engine: Engine, row: dict[str, object]) -> None:
         connection.execute(text(f"INSERT INTO dialog ({names}) VALUES ({marks})"), row)
 
 
-def test_an_opensips_database_brings_its_calls(url, engine, rows, make_node, sides):
+def test_dialogs_are_loaded_from_opensips_database(url, engine, rows, make_node, sides):
     node = make_node(f'urls = ["{url}"]', SETTINGS.format(mode="realtime", more=""))
     (node.folder / "policy.py").write_text(POLICY)
     caller, callee = sides(node)
@@ -136,7 +136,7 @@ def test_an_opensips_database_brings_its_calls(url, engine, rows, make_node, sid
     insert(engine, opensips_row(6, node.port, vars=b"_v#zz|_sipherd#AAAA|", state=99))
     insert(engine, opensips_row(7, node.port, caller_sock="", callee_cseq="x", profiles="a" * 300))
     node.start()
-    for side in (caller, callee):  # its lifetime was over: hung up as any other
+    for side in (caller, callee):  # its lifetime had expired, so both parties get a BYE
         side.respond(side.expect(method="BYE"), 200, "OK")
     wait_for(lambda: node.ctl("db_status")["loaded"])
     shown = {each["callid"]: each for each in node.ctl("dlg_list_ctx")["Dialogs"]}
@@ -160,12 +160,12 @@ def test_an_opensips_database_brings_its_calls(url, engine, rows, make_node, sid
 
 
 def ends_with(row: dict[str, object]) -> int:
-    """The number in the tag of a row's caller."""
+    """Return the number in a row's From tag."""
     return int(str(row["from_tag"])[1:])
 
 
 @only_on("mariadb")
-def test_nodes_that_know_the_same_calls_load_each_others(url, rows, make_node, sides):
+def test_only_clustered_nodes_load_each_others_dialogs(url, rows, make_node, sides):
     cluster = '[cluster]\nbind = "tcp://127.0.0.1:{}"\npeers = {{ {} = "tcp://127.0.0.1:9" }}\n'
     cluster += "insecure = true\n"
     node = node_with(make_node, url, "realtime")

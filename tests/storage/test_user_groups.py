@@ -1,4 +1,4 @@
-"""Users that are read page by page when many are asked for one by one."""
+"""Paged reading of subscribers, used when many are being looked up individually."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from workers.storage.database import Database
 from workers.storage.subscriber_preload import _BEYOND, _PAGE, PAGE
 
 
-def test_users_are_read_in_the_order_of_their_rows(url, engine):
+def test_subscribers_are_paged_in_row_order(url, engine):
     with engine.begin() as connection:
         insert = text("INSERT INTO subscriber (username, domain) VALUES (:name, 'example.com')")
         connection.execute(insert, [{"name": f"u{number}"} for number in range(PAGE + 1)])

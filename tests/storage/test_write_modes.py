@@ -1,4 +1,4 @@
-"""What each mode promises, on real databases."""
+"""The guarantees of each storage mode, on real databases."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def settings(url: str, mode: str, more: str = "") -> str:
     return f'urls = ["{url}"]\nmode = "{mode}"\n{more}'
 
 
-def test_a_200_is_in_the_table(url, rows, make_node, make_phone):
+def test_write_through_stores_binding_before_200(url, rows, make_node, make_phone):
     node = make_node(settings(url, THROUGH)).start()
     phone = make_phone(node)
     assert phone.try_register("alice") == 200
@@ -39,7 +39,7 @@ def test_a_200_is_in_the_table(url, rows, make_node, make_phone):
     assert rows("SELECT * FROM location") == []
 
 
-@pytest.mark.parametrize(  # who is killed tells no database anything
+@pytest.mark.parametrize(  # a kill behaves the same on every database
     ("kind", "end"),
     [("sqlite", "stop"), ("mariadb", "stop"), ("postgresql", "stop"), ("mariadb", "kill")],
 )
@@ -62,8 +62,8 @@ def test_rows_are_loaded_into_an_empty_table(url, end, make_node, make_phone):
         assert one == other
 
 
-def test_what_the_table_knows_better_is_not_loaded(url, rows, make_node, make_phone):
-    """Written late and killed before: the mapped table goes before the database."""
+def test_stale_rows_do_not_override_mapped_table(url, rows, make_node, make_phone):
+    """After a crash before a delayed write, the mapped table takes precedence over the rows."""
     node = make_node(settings(url, BACK, "interval_seconds = 3600")).start()
     phone = make_phone(node)
     for user in ("gone", "stays"):
@@ -82,7 +82,7 @@ def test_what_the_table_knows_better_is_not_loaded(url, rows, make_node, make_ph
     assert found == {"stays": 2, "new": 1}
 
 
-@only_on("postgresql")  # test_hostility.py kills it in the midst of work on each kind
+@only_on("postgresql")  # test_damaged_databases.py kills it mid-work on every kind of database
 def test_a_killed_storage_process_is_replaced_and_nothing_is_lost(url, rows, make_node, make_phone):
     node = make_node(settings(url, THROUGH)).start()
     phone = make_phone(node)
@@ -96,7 +96,7 @@ def test_a_killed_storage_process_is_replaced_and_nothing_is_lost(url, rows, mak
 
 
 @only_on("sqlite")
-def test_what_was_removed_stays_so_when_the_storage_process_dies(url, rows, make_node, make_phone):
+def test_removal_survives_storage_process_crash(url, rows, make_node, make_phone):
     node = make_node(settings(url, BACK, "interval_seconds = 3600")).start()
     phone = make_phone(node)
     wait_for(lambda: node.ctl("db_status")["loaded"])
@@ -111,7 +111,7 @@ def test_what_was_removed_stays_so_when_the_storage_process_dies(url, rows, make
 
 
 def test_sql_only_shares_one_database(url, engine, rows, make_node, make_phone):
-    """What A has answered, B finds; both take REGISTERs of the same phone in turns."""
+    """A binding confirmed by one node is visible to the other, and both accept refreshes."""
     nodes = [make_node(f'urls = ["{url}"]\nmode = "sql-only"').start() for _ in range(2)]
     phones = [make_phone(node) for node in nodes]
     for number in range(20):
@@ -134,7 +134,7 @@ def test_sql_only_shares_one_database(url, engine, rows, make_node, make_phone):
     assert phones[0].final("INVITE").status in {404, 480}
     wait_for(lambda: rows("SELECT 1 FROM location WHERE username = 'u0'") == [])
 
-    def told() -> set[str]:  # either node may be the one that finds the row too old
+    def told() -> set[str]:  # either node may be the one that finds the row expired
         return {event.partition(" ")[0] for node in nodes for event in past(node, "u0")}
 
     wait_for(lambda: told() == {"registered", "registration"})
@@ -144,7 +144,7 @@ def past(node: Node, user: str) -> list[str]:
     return [each["event"] for each in node.ctl("history", user)["events"]]
 
 
-def test_sql_only_without_a_database_is_503(tmp_path, make_node, make_phone):
+def test_sql_only_without_database_responds_503(tmp_path, make_node, make_phone):
     node = make_node('urls = ["mysql://u:p@127.0.0.1:1/x"]\nmode = "sql-only"\nwait_seconds = 1')
     phone = make_phone(node.start())
     assert phone.try_register("alice") == 503
@@ -153,7 +153,7 @@ def test_sql_only_without_a_database_is_503(tmp_path, make_node, make_phone):
     assert statuses in ([100, 503], [503, 503]), "a 100 if it takes long; the 503 is repeated"
 
 
-# -- Plain refreshes: four columns of a row that is as it was left, and else the whole row --------
+# -- A plain refresh updates four columns if the row is unchanged, otherwise the whole row --------
 
 
 USERS = ["alice", "bob", "carol"]
@@ -162,7 +162,7 @@ MARK = '{"_v":"'
 
 @pytest.fixture
 def phone(url: str, make_node: Callable[..., Node], make_phone: Callable[..., Phone]) -> Phone:
-    """A phone whose three users are registered, each for the second time."""
+    """A phone with three users, each registered and refreshed once."""
     node = make_node(f'urls = ["{url}"]\nmode = "{THROUGH}"').start()
     made: Phone = make_phone(node)
     for cseq in (1, 2):
@@ -182,13 +182,13 @@ def of_bob(rows: Rows) -> dict[str, object]:
 
 
 def refresh_all(phone: Phone) -> None:
-    """All three in one group, if the machine is quick; in any case all are answered."""
+    """Refresh all three users at once, ideally in one batch, and expect three 200s."""
     for user in USERS:
         phone.send(register(user, phone.port, 3, 1800))
     assert [phone.final().status for _ in USERS] == [200, 200, 200]
 
 
-def test_four_columns_are_written(phone, engine, rows):
+def test_refresh_updates_only_four_columns(phone, engine, rows):
     before = of_bob(rows)
     change(engine, "UPDATE location SET user_agent = 'by hand' WHERE username = 'bob'")
     refresh_all(phone)
@@ -217,7 +217,7 @@ def test_four_columns_are_written(phone, engine, rows):
         f"UPDATE location SET kv_store = '{MARK}0000000000000001\"}}', path = 'x'",
     ],
 )
-def test_a_row_that_is_not_as_it_was_left_is_written_whole(phone, engine, rows, harm):
+def test_externally_changed_row_is_rewritten_in_full(phone, engine, rows, harm):
     before = of_bob(rows)
     change(engine, harm)
     refresh_all(phone)
@@ -229,9 +229,10 @@ def test_a_row_that_is_not_as_it_was_left_is_written_whole(phone, engine, rows, 
         assert after[name] == before[name], name
 
 
-def test_a_newer_row_stays(phone, engine, rows):
+def test_refresh_does_not_overwrite_newer_row(phone, engine, rows):
     newer = f'{MARK}7fffffffffffffff"}}'
-    theirs = {"kv_store": newer, "cseq": 9, "attr": "a"}  # before and behind what says its version
+    # columns before and after the version column
+    theirs = {"kv_store": newer, "cseq": 9, "attr": "a"}
     said = ", ".join(f"{name} = '{value}'" for name, value in theirs.items())
     change(engine, f"UPDATE location SET {said} WHERE username = 'bob'")
     refresh_all(phone)
@@ -239,8 +240,8 @@ def test_a_newer_row_stays(phone, engine, rows):
     assert sorted(row["cseq"] for row in rows("SELECT cseq FROM location")) == [3, 3, 9]
 
 
-def test_one_row_in_a_thousand_is_noticed(engine, rows):
-    """What the transaction then takes back: rows that were never there are not made."""
+def test_one_missing_row_in_a_batch_is_detected(engine, rows):
+    """The transaction is then rolled back, and the missing row is not created."""
     old, new = f"{MARK}{5:016x}", f"{MARK}{6:016x}"
     insert = "INSERT INTO location (contact_id, contact, expires, kv_store) VALUES "
     change(engine, insert + ",".join(f"({n}, 'sip:{n}', 1, '{old}\"}}')" for n in range(1, 1_001)))
@@ -259,7 +260,7 @@ def test_one_row_in_a_thousand_is_noticed(engine, rows):
     assert rows(f"SELECT 1 FROM location WHERE kv_store <> '{new}\"}}'") == []
 
 
-def test_the_statement_needs_nothing_but_bound_values(engine):
+def test_refresh_statement_uses_only_bound_parameters(engine):
     with engine.connect() as connection:
         hostile = "'); DROP TABLE location; --"
         Refresher(engine.dialect).write(

@@ -1,4 +1,4 @@
-"""What a torture message is: its name, the section it is in the spirit of, its verdict."""
+"""A torture test case: a message, the RFC section that it mirrors, and its expected result."""
 
 from __future__ import annotations
 
@@ -10,10 +10,10 @@ from proxy.sip.message import Message
 
 @dataclass(frozen=True)
 class Case:
-    """`verdict` is 0 for a message that is read, else the status it is refused with.
+    """A torture message. `verdict` is 0 if it must parse, otherwise the rejection status.
 
-    `answer` is what the whole server owes a message that can be read: 0 to go on with it, -1 to
-    drop it. `check` looks closer at what was read.
+    `answer` is the status that the whole server should send for a parsed message: 0 to process it,
+    -1 to drop it. `check` tests the parsed message further.
     """
 
     name: str

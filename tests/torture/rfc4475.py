@@ -1,4 +1,4 @@
-"""Our own messages for RFC 4475 §3.1.1: odd, and to be read as they are."""
+"""Original messages modelled on RFC 4475 §3.1.1: unusual but valid."""
 
 from proxy.sip import header_ids as h
 from proxy.sip.headers import parse_contacts

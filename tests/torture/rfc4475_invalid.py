@@ -1,4 +1,4 @@
-"""Our own messages for RFC 4475 §3.1.2: refused, but for those a proxy need not mind."""
+"""Original messages modelled on RFC 4475 §3.1.2: rejected, unless harmless to a proxy."""
 
 from tests.torture.usual import CSEQ_I, CSEQ_O, INVITE, OPTIONS, SDP, usual
 
@@ -49,7 +49,7 @@ Content-Length: 0
         CSEQ_I,
         check=lambda m: m.request_uri == b"sip:ben@example.com" and m.uri.headers == b"",
     ),
-    # A proxy has no business with the Date of others: read and passed on.
+    # A proxy does not interpret Date, so it is accepted and forwarded.
     usual("baddate", "3.1.2.12", 0, INVITE, "Date: Fri, 01 Jan 2010 16:00:00 EST\n" + CSEQ_I),
     usual(
         "regbadct",

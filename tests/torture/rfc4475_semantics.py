@@ -1,4 +1,4 @@
-"""Our own messages for RFC 4475 §3.2 to §3.4: can be read, and then?"""
+"""Original messages modelled on RFC 4475 §3.2 to §3.4: parseable, with unusual semantics."""
 
 from proxy.sip import header_ids as h
 from proxy.sip.uri import parse_uri

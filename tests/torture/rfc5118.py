@@ -1,4 +1,4 @@
-"""Our own messages, one for each test of RFC 5118: IPv6 in SIP."""
+"""Original messages modelled on each test of RFC 5118 (IPv6 in SIP)."""
 
 from __future__ import annotations
 

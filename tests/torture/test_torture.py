@@ -1,4 +1,4 @@
-"""Every verdict of RFC 4475 and RFC 5118, on messages of our own."""
+"""The torture tests of RFC 4475 and RFC 5118, using equivalent original messages."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.wire import judge
 RFC_4475 = rfc4475.VALID + rfc4475_invalid.INVALID + rfc4475_semantics.SEMANTICS
 CASES = [*RFC_4475, *rfc5118.CASES]
 READ = [case for case in CASES if case.verdict == 0]
-RESPELLED = ("wsinv", "trws", "escruri")  # what is passed on has one meaning
+RESPELLED = ("wsinv", "trws", "escruri")  # normalised before forwarding, to remove ambiguity
 REFUSED = [case for case in CASES if case.verdict]
 
 
@@ -24,19 +24,19 @@ def named(case: Case) -> str:
     return case.name
 
 
-def test_every_message_of_rfc_4475_has_its_twin():
+def test_all_49_rfc_4475_cases_are_covered():
     assert len(RFC_4475) == 49
     assert len({case.name for case in CASES}) == len(CASES)
 
 
 @pytest.mark.parametrize("case", READ, ids=named)
-def test_read(case):
+def test_valid_message_is_parsed(case):
     message = judge(case.data)
     assert case.check is None or case.check(message)
 
 
 @pytest.mark.parametrize("case", REFUSED, ids=named)
-def test_refused(case):
+def test_invalid_message_is_rejected_with_status(case):
     with pytest.raises(BadMessage) as caught:
         judge(case.data)
     assert caught.value.status == case.verdict
@@ -54,7 +54,7 @@ def test_forwarded_byte_for_byte(case):
     assert sent == line + via + case.data[message.first_line_end : message.body_end]
 
 
-def test_white_space_before_a_colon_is_not_passed_on():
+def test_whitespace_before_colon_is_removed():
     message = judge(rfc4475.WSINV)
     assert b"Content-Length: " in message.data
     assert b"\nVia: SIP  /   2.0\r\n /UDP" in message.data
@@ -62,7 +62,7 @@ def test_white_space_before_a_colon_is_not_passed_on():
 
 
 @pytest.mark.parametrize("name", ["trws", "escruri"])
-def test_a_request_line_is_passed_on_as_it_should_be(name):
+def test_request_line_is_normalised_when_forwarded(name):
     message = judge(next(case.data for case in CASES if case.name == name))
     via = b"Via: SIP/2.0/UDP 192.0.2.1;branch=z9hG4bKours\r\n"
     top = message.data[message.via_span[0] : message.via_span[1]]
@@ -70,7 +70,7 @@ def test_a_request_line_is_passed_on_as_it_should_be(name):
     assert sent.startswith(message.method.encode() + b" sip:ben@example.com SIP/2.0\r\n" + via)
 
 
-def test_a_response_is_not_sent_to_everybody():
+def test_response_is_not_sent_to_broadcast_address():
     case = next(case for case in CASES if case.name == "bcast")
     beneath = parse_via(parse(case.data).values(VIA)[1])
     assert response_address(beneath) is None

@@ -1,4 +1,4 @@
-"""A message with the usual headers, to be told by what is odd in it."""
+"""Builds torture messages from default headers plus their unusual parts."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ Call-ID: {name}.own@host7.example.net
 
 
 def plain(name: str, first: str, rest: str, body: bytes = b"") -> bytes:
-    """A message with the usual headers, then `rest`."""
+    """Build a message with the default headers followed by `rest`."""
     return wire(first + "\n" + COMMON.replace("{name}", name) + rest.lstrip("\n"), body)
 
 
@@ -39,7 +39,7 @@ def usual(
     swap: tuple[str, str] = ("", ""),
     **more: Any,
 ) -> Case:
-    """A case of such a message; with `swap` one of the usual headers is written otherwise."""
+    """Build a `Case` with the default headers; `swap` replaces a piece of their text."""
     old, new = (text.encode() for text in swap)
     data = plain(name, first, rest, body)
     if old not in data:

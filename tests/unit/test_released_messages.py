@@ -1,6 +1,6 @@
-"""Nodes and processes of a released version say, and understand, just these bytes.
+"""Wire formats and numbers that released nodes and processes send and expect.
 
-New names and later fields come behind them.
+New names and fields may only be appended.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ LAYOUTS = (
     "nonce_table=2671016540 page=1178491617 pipe_layout=1951450741 process_table=2802602226 "
     "profile_table=313646875 row_page=915271715 shards=3424246711 sources=3461180365 "
     "worker_table=336766974"
-)  # of shared files, as crc32
+)  # CRC-32 of each shared file's layout
 KINDS = (
     "changes cluster kept events flows gateways inbox nonces page pipes slots profiles rows "
     "shards sources places"
@@ -70,7 +70,7 @@ SAID = {
 
 
 @pytest.mark.parametrize("names", NUMBERS, ids=lambda names: names.__name__)
-def test_names_keep_their_numbers(names: type[enum.IntEnum]) -> None:
+def test_enum_members_keep_their_numbers(names: type[enum.IntEnum]) -> None:
     released = {
         name: int(number) for name, number in (s.split("=") for s in NUMBERS[names].split())
     }
@@ -78,12 +78,12 @@ def test_names_keep_their_numbers(names: type[enum.IntEnum]) -> None:
 
 
 @pytest.mark.parametrize("message", MESSAGES, ids=lambda message: type(message).__name__)
-def test_nodes_say_the_same(message: Any) -> None:
+def test_cluster_messages_keep_their_encoding(message: Any) -> None:
     said = bytes.fromhex(SAID[type(message).__name__])
     assert message.encode()[: len(said)] == said
 
 
-def test_frames_and_questions_look_the_same() -> None:
+def test_frames_and_storage_queries_keep_their_encoding() -> None:
     body = encode_records(b"head", [(1, b"key", b"body")])
     assert encode(Frame(3, 1, 1, 2, 9, 17, body)) == bytes.fromhex(
         "53500103 2c00 0100 0100 0200 0000 0000 1b000000 0900000000000000 1100000000000000"
@@ -103,7 +103,7 @@ def test_shared_files_keep_their_layouts() -> None:
     assert " ".join(module.KIND.decode() for module in modules.values()) == KINDS
 
 
-def test_statistics_keep_their_names_and_places() -> None:
+def test_statistics_keep_their_names_and_columns() -> None:
     released = STATISTICS.read_text().split()
     assert list(counters.NAMES[: len(released)]) == released
     columns = [measures.SENT_METHOD, measures.RECEIVED_CODE, measures.SENT_CODE, measures.WAITED]

@@ -1,4 +1,4 @@
-"""The functions that ARCHITECTURE.md names are on the way of what it says, and in that order."""
+"""The code paths in ARCHITECTURE.md list functions that really run, in that order."""
 
 from __future__ import annotations
 
@@ -103,12 +103,12 @@ THINGS: dict[str, Callable[[Child], None]] = {
 }
 
 
-def test_each_way_is_followed():
+def test_every_documented_code_path_has_a_scenario():
     assert re.findall(r"^### (.+)$", WAYS, re.MULTILINE) == list(THINGS)
 
 
 @pytest.mark.parametrize("title", THINGS)
-def test_its_functions_are_called_in_this_order(title, child):  # noqa: F811
+def test_documented_functions_are_called_in_order(title, child):  # noqa: F811
     steps = STEP.findall(WAYS.partition(f"### {title}\n")[2].partition("\n### ")[0])
     assert len(steps) >= 5
     left = list(steps)

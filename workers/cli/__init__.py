@@ -1,4 +1,4 @@
-"""The entry of `sipherd`: runs a command, and makes a sentence of what it fails by."""
+"""Entry point of `sipherd`: runs a command and turns errors into readable messages."""
 
 from __future__ import annotations
 
@@ -10,12 +10,12 @@ from workers.cli.command_line import run_command
 from workers.supervisor.upgrade_environment import TRIAL, VARIABLE
 from workers.system.pure_python import choose_form
 
-PANIC = "PanicException"  # what modules written in Rust raise then, and no module exports
-INTERRUPTED = 130  # as shells say it
+PANIC = "PanicException"  # raised by Rust extension modules when out of memory; not importable
+INTERRUPTED = 130  # shell convention for SIGINT
 
 
 def main() -> None:
-    """Run a command; what goes wrong on purpose is a sentence and an exit status."""
+    """Run the command line; report expected errors as a message and an exit status."""
     choose_form()
     try:
         try:
@@ -37,7 +37,7 @@ def main() -> None:
     except MemoryError:
         _give_back("the system gives no memory")
         _fail("sipherd: the system gives no memory.")
-    except KeyboardInterrupt:  # as `health --watch` is ended
+    except KeyboardInterrupt:  # the normal way to end `health --watch`
         _give_back("it was interrupted")
         _fail(status=INTERRUPTED)
     except BaseException as error:
@@ -48,7 +48,7 @@ def main() -> None:
 
 
 def _give_back(reason: str) -> None:
-    """Where this program was to take over from a running one and fails: let that one go on."""
+    """Roll back to the previous program version if this one failed during a live upgrade."""
     if VARIABLE in os.environ and TRIAL not in os.environ:
         from workers.cli.start import give_back
 

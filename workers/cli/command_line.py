@@ -1,6 +1,6 @@
-"""The command line: what each command of `sipherd` takes, and what it does.
+"""The `sipherd` subcommands: their arguments and implementations.
 
-Machines wait for some of them, so each loads what it needs when it is run.
+Scripts wait for some of these commands, so each imports its dependencies only when it runs.
 """
 
 from __future__ import annotations
@@ -24,32 +24,32 @@ if TYPE_CHECKING:
     from workers.settings.sections import Config
 
 Work = TypeVar("Work", bound=Callable[..., int | None])
-WRONG_ARGUMENTS: Final = 2  # as argparse ends
-COLUMNS: Final = 78  # of help; to ask the terminal takes a module that is slow to load
+WRONG_ARGUMENTS: Final = 2  # same exit status as argparse
+COLUMNS: Final = 78  # help width; querying the terminal needs a module that is slow to import
 GROUPS: Final = {"table": "Look after table files.", "db": "Look after databases."}
 
 
 class Argument(NamedTuple):
-    """What `add_argument` of a parser is given."""
+    """Positional and keyword arguments for one `ArgumentParser.add_argument` call."""
 
     names: tuple[str, ...]
     how: dict[str, Any]
 
 
 class Command(NamedTuple):
-    """One command: its name, behind that of its group, and what it runs with its arguments."""
+    """A subcommand: its name (prefixed by its group), handler function and arguments."""
 
     name: str
     work: Callable[..., int | None]
     arguments: tuple[Argument, ...]
-    words: str  # of its usage, where it takes any, also those that look like options
+    words: str  # usage text for free-form arguments, which may look like options
 
 
 COMMANDS: Final[list[Command]] = []
 
 
 def command(name: str, *arguments: Argument, words: str = "") -> Callable[[Work], Work]:
-    """Make a function a command; its docstring is the help."""
+    """Register the decorated function as a subcommand; its docstring is the help text."""
 
     def taken(work: Work) -> Work:
         COMMANDS.append(Command(name, work, arguments, words))
@@ -59,7 +59,7 @@ def command(name: str, *arguments: Argument, words: str = "") -> Callable[[Work]
 
 
 def argument(*names: str, **how: Any) -> Argument:
-    """One that a command takes."""
+    """Declare a subcommand argument, with the signature of `add_argument`."""
     return Argument(names, how)
 
 
@@ -74,10 +74,10 @@ USER: Final = argument("user", help="USER@DOMAIN, or USER of the first domain")
 
 
 class SayVersion(Action):
-    """`--version`, whatever follows it."""
+    """The argparse action for `--version`; ignores any arguments that follow."""
 
     def __call__(self, parser: ArgumentParser, *_: Any) -> None:
-        """Say it, and end."""
+        """Print the version and installation directory, then exit."""
         from workers.system.version import FOLDER, VERSION
 
         print(f"sipherd {VERSION} in {FOLDER}")
@@ -85,8 +85,9 @@ class SayVersion(Action):
 
 
 def run_command(words: list[str]) -> int | None:
-    """Do what a command line asks for; the exit status."""
-    wanted = [each for each in COMMANDS if [each.name] == words[:1]]  # to read one is quicker
+    """Parse the command line, run the subcommand and return its exit status."""
+    # a parser for one command is faster to build
+    wanted = [each for each in COMMANDS if [each.name] == words[:1]]
     given, rest = _parser(wanted or COMMANDS).parse_known_args(words)
     values = vars(given)
     parser: ArgumentParser = values.pop("parser")
@@ -330,7 +331,7 @@ def db_add_user(user: str, config: Path) -> None:
             done = subscribers.add_user(url, name, domain, realm, password, is_kept)
             is_changed = True
             print(f"{done}.")
-    finally:  # also where a later database is away
+    finally:  # even if a later database is unreachable
         if is_changed:
             _tell_server(config, "auth_drop", {"user": name, "realm": domain})
 
@@ -350,7 +351,7 @@ def db_remove_user(user: str, config: Path) -> None:
         if not is_found:
             raise SipherdError(f"there is no user {name}@{domain}")
         print(f"{name}@{domain} removed.")
-    finally:  # also where a later database is away
+    finally:  # even if a later database is unreachable
         if is_found:
             _tell_server(config, "auth_drop", {"user": name, "realm": domain, "removed": "1"})
             _tell_server(config, "ul_rm", {"table_name": "location", "aor": f"{name}@{domain}"})
@@ -372,7 +373,7 @@ def _load(config: Path) -> Config:
 
 
 def _asked_password() -> str:
-    """The first line of the input, or what somebody at a terminal types twice."""
+    """Read a password from the first line of stdin, or prompt twice on a terminal."""
     try:
         password = _typed_twice() if sys.stdin.isatty() else sys.stdin.readline().rstrip("\r\n")
         password.encode()
@@ -394,12 +395,15 @@ def _typed_twice() -> str:
 
 
 def _own_domains(settings: Config) -> tuple[str, ...]:
-    """The first is that of users who are named without one."""
+    """Return the local domains; the first is the default for users given without a domain."""
     return settings.node.domains or (settings.listen.udp[0].host,)
 
 
 def _tell_server(config: Path, method: str, params: dict[str, str]) -> None:
-    """Have the server forget what has changed, if it runs; what it does not know is no failure."""
+    """Send a cache invalidation command to the server, if it is running.
+
+    It is not an error if the server does not know the entry.
+    """
     from workers.control.client import NotRunning, ask
 
     with suppress(NotRunning):
@@ -438,7 +442,7 @@ def db_diff(file: Path | None, config: Path) -> None:
 
 
 def _provisioned(config: Config) -> list[str]:
-    """The rows that nodes share, or would share."""
+    """List the provisioned rows that nodes replicate, or would replicate by default."""
     from proxy.storage.provisioned import USUAL
     from workers.storage import setup
 
@@ -447,14 +451,14 @@ def _provisioned(config: Config) -> list[str]:
 
 
 def _database_with_tables(config: Config) -> str:
-    """The first database that can have users and all else that is not a registration."""
+    """Return the URL of the first SQL database, which holds users and other provisioned data."""
     if not config.storage.sql_urls:
         raise SipherdError("Users and domains need an SQL database in [storage] urls.")
     return config.storage.sql_urls[0]
 
 
 def _each_database(config: Path, work: Callable[[str], list[str]]) -> int:
-    """Do `work` on each database and print what it says; how much it had to say."""
+    """Run `work` on each database, print its messages and return how many there were."""
     said = 0
     for number, url in enumerate(_load(config).storage.urls):
         sentences = work(url)

@@ -1,4 +1,4 @@
-"""`sipherd run`, `stop`, `health`, `pid` and `ctl`, which begin at once: machines wait for them."""
+"""`sipherd run`, `stop`, `health`, `pid` and `ctl`, which must start fast for scripts."""
 
 from __future__ import annotations
 
@@ -25,15 +25,15 @@ def run(config: Path) -> NoReturn:
     """Run the server in the foreground; the process ends with it."""
     if VARIABLE not in os.environ:
         _refuse_slips(config.absolute())
-        raise_priority()  # while all is loaded, too: phones wait for it
-    gc.disable()  # all that is loaded and made until the first fork stays
+        raise_priority()  # also during imports, because phones are waiting
+    gc.disable()  # everything allocated before the first fork is permanent
     from workers.cli import start
 
-    os._exit(start.run(config))  # whoever waits for it need not wait until modules are taken apart
+    os._exit(start.run(config))  # skip interpreter teardown, so that the exit is immediate
 
 
 def _refuse_slips(file: Path) -> None:
-    """Say what is no TOML before all is loaded: another node may be waiting for its turn."""
+    """Report TOML syntax errors before the slow imports; another node may be waiting to restart."""
     try:
         data_of(file, text_of(file))
     except ConfigError as error:
@@ -42,7 +42,7 @@ def _refuse_slips(file: Path) -> None:
 
 
 def stop(config: Path) -> int:
-    """End the server, and wait until it has."""
+    """Stop the server and wait until it has exited."""
     from workers.control.stop import stop as stop_server
 
     stop_server(runtime_dir(config))
@@ -50,7 +50,7 @@ def stop(config: Path) -> int:
 
 
 def reload(config: Path) -> int:
-    """Have the server read its files anew, and say what came of it."""
+    """Reload the server's configuration and policy, and print the outcome."""
     from workers.control.reload import reload as reload_server
 
     outcome = reload_server(runtime_dir(config))
@@ -63,9 +63,9 @@ def reload(config: Path) -> int:
 
 
 def health(config: Path, watch: bool = False) -> int:
-    """Say how the server of a configuration is: one line, and its number.
+    """Print the server's health as one line and return the status code.
 
-    With `watch` there is a line, with the number before it, whenever the number changes.
+    With `watch`, print a line prefixed with the status code whenever the code changes.
     """
     from workers.control.health import HealthStatus, changes, look
 
@@ -75,7 +75,8 @@ def health(config: Path, watch: bool = False) -> int:
         print(*error.mistakes, sep="\n", file=sys.stderr)
         return HealthStatus.UNKNOWN
     for found in changes(folder) if watch else ():
-        sys.stdout.write(f"{found.status} {found.why}\n")  # at once: a script may be waiting
+        # flush immediately: a script may be waiting
+        sys.stdout.write(f"{found.status} {found.why}\n")
         sys.stdout.flush()
     found = look(folder)
     print(found.why)
@@ -83,7 +84,7 @@ def health(config: Path, watch: bool = False) -> int:
 
 
 def pid(config: Path) -> int:
-    """Print the process number of the supervisor, to send signals to."""
+    """Print the supervisor's PID, the target for signals."""
     from workers.tables.runtime_dir import owner_of
 
     folder = runtime_dir(config)
@@ -96,7 +97,7 @@ def pid(config: Path) -> int:
 
 
 def ctl(config: Path, method: str, params: list[str]) -> int:
-    """Ask a running server, and print its answer: JSON, but for people at a terminal."""
+    """Send a control command and print the result: tables on a terminal, otherwise JSON."""
     if method == "help":
         return _help(" ".join(params).removeprefix("mi_cmd="))
     from workers.control.client import ask
@@ -124,7 +125,7 @@ def ctl(config: Path, method: str, params: list[str]) -> int:
 
 
 def _help(subject: str) -> int:
-    """Say what commands and statistics there are, whether a server runs or not."""
+    """Print help on control commands and statistics; works without a running server."""
     from workers.control.commands import explain
     from workers.control.commands.command import CommandError
 
@@ -141,7 +142,7 @@ def _help(subject: str) -> int:
 
 
 def paragraphs(texts: dict[str, str], width: int) -> Iterator[str]:
-    """Each text beside its name, in lines of this width."""
+    """Yield lines that show each text next to its name, wrapped to `width`."""
     from textwrap import wrap
 
     margin = max(map(len, texts)) + len(GAP)
@@ -161,10 +162,10 @@ def _print_refusal(error: dict[str, Any]) -> None:
 
 
 def _indented(value: Any) -> str:
-    """JSON that can be read as well as the encoding allows."""
+    """Format a value as indented JSON, escaping non-ASCII unless stdout is UTF-8."""
     if not _is_utf8():
         return json.dumps(value, indent=2)
-    import orjson  # writes thousands of gateways in a twentieth of the time
+    import orjson  # 20 times faster for thousands of gateways
 
     return plain_json(orjson.dumps(value, option=orjson.OPT_INDENT_2)).decode()
 
@@ -177,7 +178,7 @@ _NAMED = re.compile(r"([A-Za-z_][A-Za-z0-9_]*)=(.*)", re.DOTALL)
 
 
 def parse_params(words: list[str]) -> list[Any] | dict[str, Any]:
-    """The parameters of `key=value …`, or of plain values in the command's own order."""
+    """Parse command parameters: `key=value` words into a dict, positional values into a list."""
     named = [_NAMED.fullmatch(word) for word in words]
     if not all(named):
         return [_value(word) for word in words]
@@ -194,7 +195,7 @@ def parse_params(words: list[str]) -> list[Any] | dict[str, Any]:
 
 
 def _value(text: str) -> Any:
-    """Text as it stands, or the JSON list or object it spells."""
+    """Parse a word as a JSON list or object if it is one; otherwise return it unchanged."""
     if text[:1] in {"[", "{"}:
         try:
             return json.loads(text)
@@ -204,13 +205,13 @@ def _value(text: str) -> Any:
 
 
 DUMPS: Final = ("ul_dump", "usrloc:dump")
-COLUMNS: Final = 80  # where a terminal does not know
+COLUMNS: Final = 80  # fallback if the terminal reports no width
 CUT: Final = ".."
 Rows = list[dict[str, Any]]
 
 
 def phones_in(dump: dict[str, Any]) -> Rows:
-    """A line for each contact; `ul_show_contact` tells the rest."""
+    """Flatten a `ul_dump` result into one row per contact; `ul_show_contact` has the details."""
     return [
         {
             "AOR": phone["AOR"],
@@ -230,7 +231,7 @@ def phones_in(dump: dict[str, Any]) -> Rows:
 
 
 def fitted(rows: Rows, width: int) -> Rows:
-    """The same with the longest columns cut until a line has room."""
+    """Truncate the widest columns of `rows` until a line fits into `width`."""
     names = list(rows[0]) if rows else []
     sizes = {name: max(len(_cell(each[name])) for each in (*rows, {name: name})) for name in names}
     while sum(sizes.values()) + len(GAP) * (len(names) - 1) > width > len(CUT) * len(names):
@@ -250,7 +251,7 @@ NOTHING: Final = "-"
 
 
 def lines_of(value: Any, indent: str = "") -> Iterator[str]:
-    """The lines of a result in JSON's terms."""
+    """Yield the terminal output lines for a JSON command result."""
     if value in ({}, []):
         yield f"{indent}none"
     elif isinstance(value, dict):
@@ -272,7 +273,7 @@ def lines_of(value: Any, indent: str = "") -> Iterator[str]:
 
 
 def _lines_of_fields(fields: dict[str, Any], indent: str) -> Iterator[str]:
-    """What is short in two columns, then each of the others below its name."""
+    """Yield one-line fields as two columns, then each nested field below its name."""
     plain = [(name, value) for name, value in fields.items() if _is_plain(value)]
     width = max((len(_cell(name)) for name, _ in plain), default=0)
     for name, value in plain:
@@ -286,14 +287,14 @@ def _lines_of_fields(fields: dict[str, Any], indent: str) -> Iterator[str]:
 
 
 def _is_plain(value: Any) -> bool:
-    """Whether it fits into a line."""
+    """Return True if a value can be printed on a single line."""
     if isinstance(value, list):
         return not any(isinstance(each, dict | list) for each in value)
     return not isinstance(value, dict) or not value
 
 
 def _columns(rows: list[list[Any]], indent: str) -> Iterator[str]:
-    """Below the first row, numbers stand at the right of their column and words at its left."""
+    """Yield aligned table lines; below the header, numbers are right-aligned and text left."""
     columns = []
     for cells in zip(*rows, strict=True):
         texts = [_cell(each) for each in cells]
@@ -305,7 +306,7 @@ def _columns(rows: list[list[Any]], indent: str) -> Iterator[str]:
 
 
 def _cell(value: Any) -> str:
-    """One line; what would steer the terminal stands there as its code."""
+    """Format a value as one line, with terminal control characters escaped."""
     if isinstance(value, bool):
         return "yes" if value else "no"
     if isinstance(value, list | dict):

@@ -1,4 +1,4 @@
-"""The rows of the child table: a new kind of process is one row here."""
+"""The table of child process roles; a new kind of process is one entry here."""
 
 from __future__ import annotations
 
@@ -10,13 +10,13 @@ from workers.tables.streams import STREAMS
 
 STORAGE_GRACE_S = 10.0  # the last changes have to be written
 
-CLUSTERER_GRACE_S = 4.0  # other nodes have to hear of the last changes
+CLUSTERER_GRACE_S = 4.0  # the last changes must be replicated to other nodes
 
 LONGEST_COMMAND_S = 30.0  # ds_reload waits for a read that began after it
 
 
 def child_specs(config: Config) -> list[ChildSpec]:
-    """The children of a node, workers last so that their number may grow."""
+    """Return the specs of a node's child processes; workers last, so their number can grow."""
     grace_s = config.workers.grace_seconds
     optional = []
     if config.uses_lookups:

@@ -1,4 +1,4 @@
-"""From a configuration to a running supervisor: begun anew, or gone on with."""
+"""Starts the supervisor, either from scratch or by taking over in a live upgrade."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ from workers.system.version import FOLDER, VERSION
 
 
 def run(file: Path) -> int:
-    """`sipherd run`; the exit status."""
+    """Implement `sipherd run`: load the configuration, run the server, return the exit status."""
     try:
         config = kept_config() or load(file)
     except ConfigError as error:
@@ -45,20 +45,20 @@ def run(file: Path) -> int:
 
 
 def start(config: Config) -> int:
-    """Run the server of `config`; the exit status."""
+    """Run the server with `config` and return the exit status."""
     refuse_uncompiled(config)
     return serve(config, child_specs(config))
 
 
 def serve(config: Config, specs: list[ChildSpec]) -> int:
-    """Run a server with these children; the exit status."""
+    """Run the supervisor with the given child process specs and return the exit status."""
     set_title("supervisor", config.path)
     signals.block()
     manager = ServiceManager.from_environment(os.environ)
     if VARIABLE not in os.environ:
         return _supervise(_open(config, manager), first_children(specs, config.listen.udp))
     for spec in specs:
-        spec.load()  # now, while the program before can go on where that fails
+        spec.load()  # import now, while a failure can still roll back to the previous version
     state = upgrade_state.read(os.environ)
     if TRIAL in os.environ:
         return _try(config, specs, state)
@@ -72,7 +72,7 @@ def serve(config: Config, specs: list[ChildSpec]) -> int:
     resources.tables.slots.say_version(0, VERSION, FOLDER)
     resources.log.notice("took over", version=VERSION, children=len(family.slots))
     if state.reload_asked:
-        os.kill(os.getpid(), signal.SIGHUP)  # blocked until the supervisor looks
+        os.kill(os.getpid(), signal.SIGHUP)  # blocked until the supervisor polls for signals
     return _supervise(resources, family)
 
 
@@ -96,18 +96,18 @@ def _supervise(resources: Resources, children: Children) -> int:
         raise _refusal(error) from None
     waiter.watch(resources.log_output.pipe.reader, resources.log_output.pass_on)
     waiter.watch(resources.ready[0])
-    gc.freeze()  # what exists now is never collected, so children go on sharing its pages
+    gc.freeze()  # exclude existing objects from GC, so children keep sharing their pages
     gc.enable()
     priority.raise_priority()
     return Supervisor(children, resources, RealSystem(waiter)).run()
 
 
 def _try(config: Config, specs: list[ChildSpec], state: UpgradeState) -> int:
-    """Do everything that taking over takes, but for doing it."""
-    from workers.settings.script_lint import refuse_forgotten  # for a trial alone
+    """Dry-run an upgrade: perform every step of the takeover except the takeover itself."""
+    from workers.settings.script_lint import refuse_forgotten  # only needed for a dry run
 
-    folder = config.node.runtime_dir / ".trial"  # for files that the running version has not
-    shutil.rmtree(folder, ignore_errors=True)  # of a trial that was killed
+    folder = config.node.runtime_dir / ".trial"  # for files that the running version does not have
+    shutil.rmtree(folder, ignore_errors=True)  # left over from a dry run that was killed
     folder.mkdir(mode=0o700)
     try:
         resources = adopt(config, state, ServiceManager(), folder)
@@ -122,7 +122,7 @@ def _try(config: Config, specs: list[ChildSpec], state: UpgradeState) -> int:
 
 
 def kept_config() -> Config | None:
-    """The configuration that this program had before it is given back what it handed over."""
+    """Return the configuration in use before a rolled-back upgrade, or None if there is none."""
     if VARIABLE not in os.environ:
         return None
     own = upgrade_state.read(os.environ).own
@@ -130,7 +130,7 @@ def kept_config() -> Config | None:
 
 
 def give_back(reason: str, environment: Mapping[str, str] = {}) -> NoReturn:
-    """Let the program before go on, for this one cannot."""
+    """Roll back a failed upgrade by executing the previous program version."""
     state = upgrade_state.read(os.environ)
     if state.before is None:
         raise SipherdError(f"there is no program to go on: {reason}")
@@ -140,7 +140,7 @@ def give_back(reason: str, environment: Mapping[str, str] = {}) -> NoReturn:
 
 
 def refuse_uncompiled(config: Config) -> None:
-    """Refuse to serve with the slow sources by mistake."""
+    """Raise an error if the compiled modules are missing and pure Python is not allowed."""
     if not (config.workers.pure or PURE in os.environ or is_compiled()):
         raise SipherdError(
             f"the compiled modules are missing under {sys.prefix}: build them with ./run or "

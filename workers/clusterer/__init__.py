@@ -1,6 +1,6 @@
-"""The clusterer: the process that keeps this node's tables equal with other nodes'.
+"""The clusterer: the process that replicates this node's tables with other nodes.
 
-ZeroMQ is imported in the process itself, after the fork: its threads belong to nobody else.
+ZeroMQ is imported only in that process, after the fork, so that no other process has its threads.
 """
 
 from __future__ import annotations
@@ -9,5 +9,5 @@ from workers.runtime.child import Child, load_run
 
 
 def run(child: Child) -> int:
-    """Follow the other nodes, and tell them, until asked to stop."""
+    """Run the clusterer process until it is asked to stop."""
     return load_run("workers.clusterer.process", "serve")(child)

@@ -1,4 +1,4 @@
-"""One shared table as the clusterer sees it: what of it travels, and how it gets in."""
+"""Adapter between replication and one shared table: reading and committing its records."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from proxy.versions.record_codec import RecordCodec
 
 
 class Adapter:
-    """A table whose records travel as they are stored; other tables override what differs."""
+    """Base adapter for a table whose records are replicated exactly as they are stored."""
 
     def __init__(self, table_id: int, table: Table, form: RecordCodec) -> None:
         self.table_id = table_id
@@ -15,20 +15,20 @@ class Adapter:
         self.form = form
 
     def table_of(self, key: bytes) -> Table | None:
-        """Where the record of a key is; None when this node does not keep such."""
+        """Return the table that stores a key, or None if this node has no such table."""
         return self.table
 
     def scan(self, cursor: int, limit: int) -> tuple[list[tuple[bytes, bytes]], int]:
-        """As Table.scan, over all that there is."""
+        """Scan all records of the adapter, like `Table.scan`."""
         return self.table.scan(cursor, limit)
 
     def body(self, key: bytes, payload: bytes) -> bytes | None:
-        """What is compared and told of a stored record; None when that is nothing."""
+        """Return the replicated form of a stored record, or None if it is not replicated."""
         return payload
 
     def commit(self, key: bytes, stamp: int, payload: bytes | None, body: bytes) -> bool:
-        """Make `body` the record in place of `payload`, which `stamp` names (Table.commit).
+        """Replace the stored `payload`, identified by `stamp`, with `body` (see `Table.commit`).
 
-        False when somebody else was ahead; TableFull and LockTimeout leave all as it was.
+        Return False on a commit conflict. `TableFull` and `LockTimeout` leave the record unchanged.
         """
         raise NotImplementedError

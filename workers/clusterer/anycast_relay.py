@@ -1,4 +1,4 @@
-"""Messages that reach one node and belong to a request under way at another."""
+"""Anycast: relaying of SIP messages to the node that has their transaction."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 
 class StrayMessenger:
-    """Between the workers of this node and those of others with the same address."""
+    """Relays SIP messages between this node's workers and peers with the same anycast address."""
 
     def __init__(self, child: Child, clusters: dict[int, Cluster]) -> None:
         self._child = child
@@ -30,7 +30,7 @@ class StrayMessenger:
         self._counters = child.tables.slots.counters(child.slot)
 
     def listen(self, cluster: Cluster) -> None:
-        """Hear what the nodes of a cluster pass on."""
+        """Register the handlers for the SIP messages that a cluster's peers relay."""
         cluster.let_answer(FrameKind.STRAY, self._hear)
         cluster.let_answer(FrameKind.COPY, self._hear_copy)
 
@@ -39,7 +39,8 @@ class StrayMessenger:
 
     def _hear_copy(self, link: Link, frame: Frame, _now: int, _wall: int) -> None:
         told = bytes((COPY,)) + link.peer.to_bytes(2, "little") + frame.body
-        if frame.body.startswith(b"INVITE "):  # any worker may read its CANCEL, or its repetition
+        # any worker may receive its CANCEL or a retransmission
+        if frame.body.startswith(b"INVITE "):
             places = self._child.tables.places.at_work()
         else:
             places = [self._owner(frame.body)]
@@ -47,7 +48,7 @@ class StrayMessenger:
             self._put(place, INTERNAL_LISTENER, b"", told)
 
     def send(self, message: bytes) -> None:
-        """A worker's message for another node; without that one this node sees to it."""
+        """Relay a worker's message to a peer, or deliver it locally if that peer is unreachable."""
         if message[0] == COPY:
             for cluster, link in ways(self._clusters.values()):
                 cluster.wire.send(link, FrameKind.COPY, 0, message[1:])
@@ -63,14 +64,15 @@ class StrayMessenger:
         self._deliver(Stray.decode(body))
 
     def _deliver(self, stray: Stray) -> None:
-        if stray.listener < len(self._child.listeners):  # else the nodes have different addresses
+        # otherwise the nodes have different listeners
+        if stray.listener < len(self._child.listeners):
             self._put(self._owner(stray.data), *stray)
 
     def _owner(self, data: bytes) -> int:
         return owner_of(self._child, call_id_hash(data))
 
     def _put(self, place: int, listener: int, sockaddr: bytes, data: bytes) -> None:
-        """To the worker in a place. A full inbox loses it as a full socket does."""
+        """Put a message into a worker's inbox; if that is full, drop it as a full socket would."""
         outcome = inbox_of(self._child, place).push(listener, sockaddr, 0, data)
         if outcome == FULL:
             self._counters.add(INBOX_FULL)

@@ -1,8 +1,8 @@
-"""The sockets between nodes: one ROUTER for all who send to us, one DEALER per node we send to.
+"""The cluster bus: a ZeroMQ ROUTER socket for incoming frames and a DEALER for each peer.
 
-Both exist twice, for data and for beats, so that no snapshot stands in the way of a sign of life.
-Nothing here waits: what a socket does not take at once is dropped and counted, and whoever lacks it
-asks again.
+Data and heartbeats have separate sockets, so that a snapshot never delays a heartbeat. Nothing
+blocks: a frame that a socket does not accept at once is dropped and counted, and the protocol
+retransmits it.
 """
 
 from __future__ import annotations
@@ -23,18 +23,18 @@ from workers.clusterer.poller import Poller, has_message
 from workers.settings.value_types import Endpoint
 
 CHANNELS: Final = (BEAT, DATA)  # in the order in which they are read
-# Messages that wait for a peer, or from one. Of data as many changes as may be under way, and all
-# that a busy second adds to the history: a change that is lost holds up those behind it. A beat
-# that waits is of no use when the next one is made.
+# Queue sizes per peer. The data queue holds a full send window plus a busy second of history
+# events, because a lost change delays all later ones. A queued heartbeat is obsolete once the next
+# one is due.
 QUEUED: Final = {DATA: 400, BEAT: 4}
 RECONNECT_MS: Final = 100
-RECONNECT_MOST_MS: Final = 200  # a node that comes back is wanted at once
-# A broken link is tried again so often. TCP by itself waits twice as long each time, up to minutes,
-# and the nodes would not know that the link is well again.
+RECONNECT_MOST_MS: Final = 200  # short, so that a returning node is connected at once
+# Connect timeout. TCP's own backoff doubles up to minutes, which would hide that a link has
+# recovered.
 CONNECT_MS: Final = 1_000
-UNACKNOWLEDGED_MS: Final = 3_000  # what TCP gets no word about: the connection is dead
-HANDSHAKE_MS: Final = 3_000  # a connection that has not said who it is by then is closed
-KEEPALIVE: Final = (10, 3, 3)  # seconds idle, seconds between, how many
+UNACKNOWLEDGED_MS: Final = 3_000  # a connection is dead if data stays unacknowledged this long
+HANDSHAKE_MS: Final = 3_000  # a connection that has not authenticated by then is closed
+KEEPALIVE: Final = (10, 3, 3)  # idle seconds, probe interval in seconds, probe count
 BACKLOG: Final = 128
 GOODBYE_MS: Final = 200
 REFUSED_KEPT: Final = 16
@@ -59,11 +59,10 @@ _NOBODY: Final[frozenset[int]] = frozenset()
 
 
 class AllowedPeers:
-    """The list of who may connect, and the names (ZAP's user ids) that messages then carry.
+    """ZAP authenticator: the list of allowed peers and the user IDs that their messages carry.
 
-    With keys, whoever has one of the list is let in, and what it sends counts as that node's.
-    Without keys the source address takes their place, which is why every node connects from its own
-    address.
+    With CURVE, a peer is identified by its public key. Without keys it is identified by its source
+    address, which is why every node connects from its own address.
     """
 
     def __init__(self, secure: bool) -> None:
@@ -71,7 +70,7 @@ class AllowedPeers:
         self._nodes: dict[bytes, frozenset[int]] = {}
 
     def set_peers(self, peers: Mapping[int, Endpoint], keys: Mapping[int, str]) -> None:
-        """Replace the list. Messages of connections that are no longer on it come from nobody."""
+        """Replace the allowed peers. Messages on connections of removed peers are then rejected."""
         found: dict[bytes, set[int]] = {}
         for node, url in peers.items():
             if not self.secure:
@@ -81,11 +80,11 @@ class AllowedPeers:
         self._nodes = {name: frozenset(nodes) for name, nodes in found.items()}
 
     def nodes_of(self, user: bytes) -> frozenset[int]:
-        """The nodes for which somebody may speak who was let in under this name."""
+        """Return the node IDs that a connection with this ZAP user ID may send as."""
         return self._nodes.get(user, _NOBODY)
 
     def answer(self, request: list[bytes]) -> tuple[list[bytes], str]:
-        """The reply to one request, and the address of whoever was refused, or ""."""
+        """Return the reply to a ZAP request, and the client's address if rejected, else ""."""
         envelope = request[: request.index(b"") + 1] if b"" in request else []
         fields = request[len(envelope) :]
         if len(fields) < 6 or fields[0] != _VERSION:
@@ -106,7 +105,7 @@ class AllowedPeers:
 
 
 class PeerAddress(NamedTuple):
-    """Where a node listens, and its public key (None: it has none)."""
+    """A peer's node ID, listening address and CURVE public key (None if it has none)."""
 
     node: int
     url: Endpoint
@@ -114,12 +113,12 @@ class PeerAddress(NamedTuple):
 
 
 def url_of(endpoint: Endpoint, channel: int) -> str:
-    """Where a node takes data, or beats: those on the next port."""
+    """Return a node's ZeroMQ URL for a channel; heartbeats use the port after the data port."""
     return f"tcp://{Endpoint(endpoint.host, endpoint.port + channel)}"
 
 
 class Bus:
-    """All connections of this node."""
+    """All ZeroMQ connections between this node and its cluster peers."""
 
     def __init__(self, node: int, bind: Endpoint, secret_key: str | None) -> None:
         self.node = node
@@ -130,7 +129,8 @@ class Bus:
         self._public = public_key(secret_key) if secret_key is not None else ""
         self._peers: dict[int, PeerAddress] = {}
         self._dealers: dict[tuple[int, int], Socket] = {}
-        self._failing: dict[tuple[int, int], int] = {}  # since when, once mend() has seen it
+        # time at which `Bus.mend` first saw the failure
+        self._failing: dict[tuple[int, int], int] = {}
         self._admission = AllowedPeers(secret_key is not None)
         self.poller = Poller()
         self._context = zmq.Context(io_threads=1)
@@ -140,7 +140,8 @@ class Bus:
         self.poller.register(self._zap)
         self._routers: dict[int, Socket] = {}
         self._monitors: list[Socket] = []
-        self._doors: dict[Socket, int] = {}  # monitors that tell which node has not let us in
+        # monitors that report which peer rejected our authentication
+        self._doors: dict[Socket, int] = {}
         self._closed_to_us: set[int] = set()
         self._opened = 0
         try:
@@ -159,7 +160,7 @@ class Bus:
         socket = self._context.socket(zmq.ROUTER)
         self._routers[channel] = socket
         _set_up(socket, receives=QUEUED[DATA], sends=1)
-        socket.setsockopt(zmq.ROUTER_HANDOVER, 1)  # a node that comes back takes its place again
+        socket.setsockopt(zmq.ROUTER_HANDOVER, 1)  # a reconnecting node replaces its old connection
         socket.setsockopt(zmq.BACKLOG, BACKLOG)
         socket.setsockopt_string(zmq.ZAP_DOMAIN, DOMAIN)
         if self._secret is not None:
@@ -175,7 +176,7 @@ class Bus:
         socket = self._context.socket(zmq.DEALER)
         _set_up(socket, receives=1, sends=QUEUED[channel])
         socket.setsockopt(zmq.ROUTING_ID, str(self.node).encode())
-        socket.setsockopt(zmq.IMMEDIATE, 1)  # nothing gathers for a node that is not there
+        socket.setsockopt(zmq.IMMEDIATE, 1)  # queue nothing for a disconnected node
         socket.setsockopt(zmq.RECONNECT_IVL, RECONNECT_MS)
         socket.setsockopt(zmq.RECONNECT_IVL_MAX, RECONNECT_MOST_MS)
         socket.setsockopt(zmq.CONNECT_TIMEOUT, CONNECT_MS)
@@ -183,7 +184,7 @@ class Bus:
             socket.curve_serverkey = peer.key.encode()
             socket.curve_publickey = self._public.encode()
             socket.curve_secretkey = self._secret.encode()
-        self._opened += 1  # a name of its own: that of one just closed is still taken
+        self._opened += 1  # a unique name, because that of a just closed monitor is still in use
         name = f"inproc://door-{self._opened}"
         monitor = socket.get_monitor_socket(zmq.EVENT_HANDSHAKE_FAILED_AUTH, name)
         self._doors[monitor] = peer.node
@@ -202,7 +203,7 @@ class Bus:
         socket.close(linger=linger_ms)
 
     def set_peers(self, urls: Mapping[int, Endpoint], keys: Mapping[int, str]) -> None:
-        """Connect to the nodes of a list, and to no others."""
+        """Connect to the listed peers and disconnect from all others."""
         wanted = {
             node: PeerAddress(node, url, keys.get(node))
             for node, url in urls.items()
@@ -220,14 +221,14 @@ class Bus:
 
     @property
     def is_failing(self) -> bool:
-        """Whether something could not be sent of late."""
+        """True if the last send on any connection failed."""
         return len(self._failing) > 0
 
     def mend(self, now: int) -> None:
-        """Connect anew where nothing could be sent for a while.
+        """Reopen the connections on which sending has failed for a while.
 
-        ZeroMQ gives a connection up for good when it was refused, or the other side breaks its
-        protocol as one without keys does; and somebody may put that right over there.
+        ZeroMQ abandons a connection permanently after an authentication or protocol failure, such
+        as a peer without keys, but an operator may fix the peer later.
         """
         for way, since in list(self._failing.items()):
             node, channel = way
@@ -241,7 +242,7 @@ class Bus:
                 self._dealers[way] = self._open_dealer(self._peers[node], channel)
 
     def close(self) -> None:
-        """Give what was sent last a moment to leave, and let go of everything."""
+        """Close all sockets, allowing a short time for the last frames to be sent."""
         for monitor in self._monitors:
             monitor.close(linger=0)
         for socket in self._routers.values():
@@ -254,7 +255,9 @@ class Bus:
     # -- frames ------------------------------------------------------------------------------------
 
     def send(self, node: int, channel: int, frame: bytes) -> bool:
-        """Hand a frame over; False when it was dropped: no connection, or its queue is full."""
+        """Queue a frame for a peer; return False if it was dropped (no connection or full
+        queue).
+        """
         way = node, channel
         socket = self._dealers.get(way)
         try:
@@ -272,7 +275,7 @@ class Bus:
         return True
 
     def receive(self, limit: int, ready: Container[object]) -> list[bytes]:
-        """Frames that have come, beats first; at most `limit` of each channel that is ready."""
+        """Return the received frames, heartbeats first, at most `limit` per ready channel."""
         found: list[bytes] = []
         for channel in CHANNELS:
             socket = self._routers[channel]
@@ -280,7 +283,7 @@ class Bus:
                 continue
             for _ in range(limit):
                 if not has_message(socket):
-                    break  # cheaper to ask than to be refused
+                    break  # cheaper than an exception from recv
                 try:
                     parts = socket.recv_multipart(zmq.NOBLOCK, copy=False)
                 except zmq.Again:
@@ -297,16 +300,16 @@ class Bus:
             return
         speaks_for = self._admission.nodes_of(_user_of(parts[-1]))
         sender, hops = frame[8] | frame[9] << 8, frame[12]
-        # What another node relays is its sender's; that one spoke for itself when it was taken.
+        # A relayed frame keeps its original sender, which the relaying node has verified.
         if not speaks_for or (not hops and sender not in speaks_for):
             self.tallies["impostors"] += 1
             return
         found.append(frame)
 
-    # -- who is let in -----------------------------------------------------------------------------
+    # -- authentication ----------------------------------------------------------------------------
 
     def admit(self, ready: Container[object]) -> None:
-        """Answer who asks to be let in; count who is not."""
+        """Respond to pending ZAP authentication requests and count the rejections."""
         while self._zap in ready and (request := _next(self._zap)):
             reply, refused = self._admission.answer(request)
             if reply:
@@ -322,18 +325,18 @@ class Bus:
                 self._closed_to_us.add(node)
 
     def take_closed(self) -> set[int]:
-        """The nodes that have not let this one in since this was asked last."""
+        """Return and clear the IDs of the peers that have rejected this node."""
         closed, self._closed_to_us = self._closed_to_us, set()
         return closed
 
     def take_refused(self) -> list[str]:
-        """The addresses of those who were not let in since this was asked last, for the log."""
+        """Return and clear the addresses of rejected clients, for the log."""
         refused, self._refused = self._refused, []
         return refused
 
 
 def _next(socket: Socket) -> list[bytes]:
-    """The next message, or [] when there is none."""
+    """Return a socket's next message, or [] if there is none."""
     try:
         return socket.recv_multipart(zmq.NOBLOCK)
     except zmq.Again:
@@ -341,13 +344,13 @@ def _next(socket: Socket) -> list[bytes]:
 
 
 def _user_of(part: zmq.Frame) -> bytes:
-    """The name under which the sender of a message was let in."""
+    """Return the ZAP user ID of a message's sender."""
     user = part.get("User-Id")
     return user.encode() if isinstance(user, str) else b""
 
 
 def _set_up(socket: Socket, receives: int, sends: int) -> None:
-    """What all sockets have in common."""
+    """Set the socket options common to all cluster sockets."""
     idle, between, count = KEEPALIVE
     for option, value in (
         (zmq.IPV6, 1),

@@ -1,7 +1,7 @@
-"""Counts that nodes share: how many calls are in each profile, how much each pipe has let pass.
+"""Exchange of dialog profile counts and rate-limit pipe counts with the cluster.
 
-This node's own numbers, absolute, go to the clusters, and what peers have said of theirs goes where
-workers look when they ask whether one more may pass.
+This node's absolute counts go to its clusters. The peers' counts go into the shared tables that
+workers check when they enforce a limit.
 """
 
 from __future__ import annotations
@@ -27,14 +27,15 @@ from workers.runtime.child import Child
 from workers.settings.cluster_rules import hearing_profiles
 from workers.settings.contents import DIALOGS, LIMITS
 
-NEWS_AT_A_TIME: Final = 500  # of what peers say, some 2 ms: the loop has more to do
+NEWS_AT_A_TIME: Final = 500  # peer counts applied per iteration, about 2 ms of work
 MEMBERS_AT_A_TIME: Final = 2_000
-GROUPS_FOR_OTHERS: Final = 0.7  # of all, which may fill up: the rest is for calls of our own
-ONE: Final = 1  # the cluster keeps incarnations apart
+# fraction of the groups available to peers; the rest is for local calls
+GROUPS_FOR_OTHERS: Final = 0.7
+ONE: Final = 1  # constant epoch for the tables; the cluster handles peer restarts
 
 
 class ClusterCounts:
-    """The counts of all clusters of this node; `clusters` by their clusters' numbers."""
+    """Copies counts between the shared tables and this node's `clusters`, keyed by cluster ID."""
 
     def __init__(self, child: Child, clusters: Mapping[int, Cluster]) -> None:
         tables, config = child.tables, child.config
@@ -45,7 +46,7 @@ class ClusterCounts:
         self._of_pipes = [number for number, each in contents.items() if LIMITS in each]
         self._of_dialogs = [number for number, each in contents.items() if DIALOGS in each]
         self._of_profiles = hearing_profiles(config)
-        self._busy: set[bytes] = set()  # the pipes that had a count
+        self._busy: set[bytes] = set()  # pipes that had a nonzero count
         self._told_to: dict[int, tuple[Cluster, bool]] = {}
         self._members: Members | None = None
         if self._of_profiles and tables.profiles is not None and tables.dialogs is not None:
@@ -57,14 +58,14 @@ class ClusterCounts:
         self._names = {*UNDECLARED, *(name.encode() for name in declared)}
 
     def tell(self, now: int) -> None:
-        """Tell the clusters what is here: five times a second."""
+        """Pass the local pipe and profile counts to the clusters; called five times a second."""
         if self._of_pipes:
             self._tell_pipes(now)
         if self._members is not None:
             self._tell_profiles(self._members)
 
     def hear(self, now: int, wall: int) -> bool:
-        """Tell the workers what peers have said, at once; True when there is more of it."""
+        """Write received peer counts into the shared tables; return True if more are pending."""
         more = False
         for cluster in self._clusters.values():
             news = cluster.counts.take_news(NEWS_AT_A_TIME, now)
@@ -99,7 +100,7 @@ class ClusterCounts:
         self._busy = set(counts)
 
     def _catch_up(self, cluster: Cluster, name: bytes, now: int) -> None:
-        """A pipe that is perhaps new here: others may have told of it before."""
+        """Apply the peers' earlier counts to a pipe that may be new on this node."""
         for node in cluster.links:
             if told := cluster.counts.of(node, PIPE, name, now):
                 pipe_view.accept(self._pipes, name, node, ONE, told, now)
@@ -117,7 +118,7 @@ class ClusterCounts:
                 cluster.counts.put(PROFILE, key, count)
 
     def _nodes_with_our_calls(self) -> set[int]:
-        """Who replicates its calls to us: they are members here, not to be counted once more."""
+        """Return the peers that replicate dialogs to this node, whose calls are already counted."""
         found: set[int] = set()
         for number in self._of_dialogs:
             if number in self._clusters:
@@ -127,33 +128,33 @@ class ClusterCounts:
     def _accept(
         self, members: Members, key: bytes, node: int, count: int, until: int, now_s: int
     ) -> None:
-        """What a node has in one value of a profile, if that is a profile of ours."""
+        """Store a peer's count for one profile value, if the profile is declared here."""
         if key.partition(b"\0")[0] not in self._names:
             return
         try:
             taken = members.has_room(key) and members.table.accept(
                 key, node, ONE, count, until, now_s
             )
-        except ShmError:  # it is told again
+        except ShmError:  # the peer sends the count again
             taken = False
         if not taken and count:
             self._counters.add(CLUSTER_COUNTS_REFUSED, 1)
 
 
 class Members:
-    """How many calls this node acts for are in each value of a profile."""
+    """Per profile value, the number of calls that this node is responsible for."""
 
     def __init__(self, table: ProfileTable, acting: Acting | None) -> None:
         self.table = table
         self.told: dict[bytes, int] = {}
-        self._acting = acting  # None: there are no calls here but our own
+        self._acting = acting  # None if all calls in the table are local
         self._groups = GroupCounts(table)
         self._here: dict[bytes, int] = {}
-        self._made = 0  # groups, for other nodes, since they were counted
-        self._knows_all = acting is None  # told is what is here, as it was when last looked at
+        self._made = 0  # groups created for peers since the last count
+        self._knows_all = acting is None  # the published counts covered all calls at the last poll
 
     def has_room(self, key: bytes) -> bool:
-        """Whether another node's count can be kept: the last places are for calls of our own."""
+        """Return True if a peer's count can be stored; some groups are reserved for local calls."""
         if self.table.has(key):
             return True
         if self._groups.used + self._made >= GROUPS_FOR_OTHERS * self.table.groups:
@@ -162,7 +163,7 @@ class Members:
         return True
 
     def changed(self) -> dict[bytes, int]:
-        """The values whose number is another one than when this was asked last."""
+        """Return the profile counts that have changed since the last call."""
         changed = self._groups.changed()
         news = {key: count for key, count in changed.items() if not key.startswith(PLACES)}
         self._made = 0
@@ -185,7 +186,7 @@ class Members:
 
 
 class Acting:
-    """Which of the calls here are counted by this node, where a peer has them as well."""
+    """Selects which replicated calls this node must count, by their sharing tags."""
 
     def __init__(self, page: ClusterPage, dialogs: DialogTable, all_have_tags: bool) -> None:
         self._page = page
@@ -195,14 +196,14 @@ class Acting:
         self._counted: Counter[bytes] = Counter()
 
     def for_all(self) -> bool | None:
-        """Whether this node acts for all calls, or for none; None: the calls have to be asked."""
+        """Return True if this node is active for all calls, False for none, None if it varies."""
         if not self._all_have_tags:
             return None
         acts = {self._page.acts(tag.encode()) for tag in self._page.tags}
         return acts.pop() if len(acts) == 1 else None
 
     def count(self, table: ProfileTable) -> dict[bytes, int] | None:
-        """Go on counting, call by call; the numbers when all have been looked at."""
+        """Count the next batch of profile members; return the totals when done, otherwise None."""
         rows, self._cursor = table.rows(self._cursor, MEMBERS_AT_A_TIME)
         for _, key, did, dialog_hash, _ in rows:
             if key and not key.startswith(PLACES) and self._is_ours(did, dialog_hash):

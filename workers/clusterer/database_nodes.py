@@ -1,4 +1,4 @@
-"""Nodes from OpenSIPS' table `clusterer`: asked of the storage process, kept for the next start."""
+"""Node list from OpenSIPS' `clusterer` table, read through the storage process and cached."""
 
 from __future__ import annotations
 
@@ -18,13 +18,13 @@ from workers.clusterer.topology import Topology
 from workers.runtime.internal_messages import CLUSTERER, InternalMessage
 from workers.runtime.storage_client import storage_mailbox
 
-PATIENCE_MS: Final = 2_000  # for an answer, before the question is put again
-LOOK_MS: Final = 10_000  # between two looks at the table
+PATIENCE_MS: Final = 2_000  # query timeout before a retry
+LOOK_MS: Final = 10_000  # interval between reads of the table
 NUMBERS: Final = 0xFFFF_FFFF
 
 
 class DatabaseNodes:
-    """Reads the nodes at the start, now and then, and at once when asked to."""
+    """Loads the cluster nodes from the database at startup, periodically and on reload."""
 
     def __init__(self, topology: Topology, orders: OperatorCommands) -> None:
         self._topology = topology
@@ -35,12 +35,12 @@ class DatabaseNodes:
         self._look_at = 0
         self._wanted = self._in_database
         self._rows: list[Fields] = []
-        self._taken: list[list[str | None]] | None = None  # by this process
-        self._waiting: list[int] = []  # orders to be answered when the rows are there
+        self._taken: list[list[str | None]] | None = None  # the rows last applied by this process
+        self._waiting: list[int] = []  # commands that wait for the query result
         self._began = False
 
     def tick(self, now: int) -> None:
-        """Ask, and ask again."""
+        """Send or retry the query for the node table when it is due."""
         if not self._in_database:
             return
         if not self._began:
@@ -60,18 +60,18 @@ class DatabaseNodes:
             storage_mailbox(self._topology.child).put(encode_question(question))
 
     def reload(self, order: int) -> None:
-        """`clusterer_reload`: answered when the database has answered."""
+        """Handle `clusterer_reload`; the command completes when the query result arrives."""
         if not self._in_database:
             words = "The nodes stand in the configuration file: SIGHUP takes it over"
             self._orders.answer(order, words)
             return
         self._waiting.append(order)
         self._wanted = True
-        self._number = self._number + 1 & NUMBERS  # what is under way may be older
+        self._number = self._number + 1 & NUMBERS  # ignore the result of any earlier query
         self._asked_at = -PATIENCE_MS
 
     def receive(self, message: bytes) -> bool:
-        """A part of an answer; False when the message is something else."""
+        """Handle part of a query result; return False if the message is of another kind."""
         if message[:1] != bytes((InternalMessage.ANSWER,)):
             return False
         try:
@@ -95,7 +95,7 @@ class DatabaseNodes:
         ]
         self._wanted = False
         if not self._waiting and (rows == self._taken or (not rows and topology.memory.nodes)):
-            return  # nothing new; or somebody may be loading the table anew
+            return  # unchanged, or empty because the table may be in the middle of a reload
         self._taken = rows
         nodes, wrong = from_rows(rows)
         for sentence in wrong:
@@ -103,7 +103,7 @@ class DatabaseNodes:
         if topology.memory.nodes != rows:
             topology.memory.nodes = rows
             topology.memory.write()
-        if self._waiting:  # an operator's wish, not this process's start
+        if self._waiting:  # an operator's reload, not the startup
             self._orders.read_anew()
         topology.set_nodes(nodes)
         self._orders.resume()

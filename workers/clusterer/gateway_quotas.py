@@ -1,8 +1,8 @@
-"""The places on gateways that this node fills, as the clusterer sees and sets them.
+"""Storage of this node's gateway channel quotas and usage in the shared profile table.
 
-A place is a member of a group of its own in the table of profiles. So it is taken and given back as
-every membership is, and survives the same deaths. Workers find this node's share there, told as
-places that others have: asking for one is one step, which knows the share of that moment.
+A channel in use is a member of a dedicated profile group, so it is acquired and released like any
+membership and is equally crash-safe. The quota is stored as the number of channels that other nodes
+hold. A worker therefore acquires a channel and checks the current quota in one atomic step.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from proxy.shm.words import get_u16
 from workers.runtime.child import Child
 from workers.runtime.gateways import GatewaySource, entries
 
-OTHERS: Final = 1  # the node, as the table has it, that has what is not in our share
+OTHERS: Final = 1  # pseudo node ID that holds all channels outside our quota
 FOR_EVER: Final = 0xFFFF_FFFF
 UNLIMITED: Final = MOST_PLACES - 1
 ON_A_GATEWAY: Final = GATEWAY + b"\0"
@@ -29,21 +29,21 @@ NODE_IN_DID: Final = 12
 
 
 class GatewayPlaces:
-    """Implements Places over the shared tables."""
+    """Implementation of `Places` on the shared profile and gateway tables."""
 
     def __init__(self, child: Child, members: ProfileTable) -> None:
         self._child = child
         self._members = members
         self._gateways: GatewayTable = child.tables.gateways
         self._source = GatewaySource(child.config.node.runtime_dir, self._gateways)
-        self._described: dict[bytes, int] = {}  # calls that each gateway takes, 0 = any number
+        self._described: dict[bytes, int] = {}  # call limit of each gateway; 0 = unlimited
         self._refused: dict[bytes, int] = {}
-        self._shares: dict[bytes, int] = {}  # as workers find them
-        self._wanted: dict[bytes, int] = {}  # shares that could not be stored yet
+        self._shares: dict[bytes, int] = {}  # quotas as stored for the workers
+        self._wanted: dict[bytes, int] = {}  # quotas that could not be stored yet
         self._survey = Survey(members, child.config.node.id)
 
     def trunks(self, gone: frozenset[int]) -> dict[bytes, Trunk] | None:
-        """All gateways with a limit; None while it is unknown which calls there are."""
+        """Return the usage of each gateway with a call limit, or None while it is unknown."""
         if self._source.look(self._child.config.gateways):
             found = list(entries(self._source.groups))
             self._described = {each.name.encode(): each.calls for each in found}
@@ -61,7 +61,7 @@ class GatewayPlaces:
         }
 
     def allow(self, name: bytes, share: int) -> int:
-        """From now on at most `share` calls get a place; how many have one."""
+        """Set this node's quota for a gateway and return the number of channels in use."""
         others = MOST_PLACES - min(share, UNLIMITED)
         now = int(time.time())
         try:
@@ -75,7 +75,7 @@ class GatewayPlaces:
         return self._calls(name)
 
     def _calls(self, name: bytes) -> int:
-        """Places that are filled; all that may be, as long as the share cannot be changed."""
+        """Return a gateway's channels in use, or the whole quota while an update is pending."""
         share = self._shares.get(name, 0)
         if name in self._wanted:
             return share
@@ -83,13 +83,13 @@ class GatewayPlaces:
         return max(0, size - (MOST_PLACES - share))
 
     def _limit(self, name: bytes) -> int:
-        """Calls that a gateway takes from all nodes."""
+        """Return a gateway's cluster-wide call limit."""
         row = self._gateways.find(name)
         resized = self._gateways.get(row, RESIZED) if row >= 0 else 0
         return resized - 1 if resized else self._described.get(name) or UNLIMITED
 
     def _news(self, name: bytes) -> int:
-        """Calls that were refused since this was asked last."""
+        """Return the calls rejected because a gateway was full, since the last call."""
         row = self._gateways.find(name)
         refused = self._gateways.count(row, FULL) if row >= 0 else 0
         before, self._refused[name] = self._refused.get(name, refused), refused
@@ -97,13 +97,14 @@ class GatewayPlaces:
 
 
 class Survey:
-    """Goes over the calls on gateways: ours need a place, and those of gone nodes are counted.
+    """Scan of gateway calls that assigns channels to local calls and counts those of dead nodes.
 
-    Ours have none after a start, when a gateway gets its first limit, and when a worker of the
-    version before has made them, which an upgrade leaves for half a minute.
+    Local calls have no channel after a start, when a gateway first gets a limit, and when they were
+    set up by a worker of the previous version, which keeps running for half a minute after an
+    upgrade.
     """
 
-    ROWS: Final = 20_000  # members at a time, some milliseconds
+    ROWS: Final = 20_000  # members per batch, a few milliseconds of work
     AGAIN_S: Final = 5.0
     UPGRADED_S: Final = 60.0
 
@@ -117,10 +118,10 @@ class Survey:
         self._cursor = 0
         self._counted: Counter[bytes] = Counter()
         self._is_known = False
-        self._lacks = False  # a call that could not be given its place in this round
+        self._lacks = False  # a call could not be assigned a channel in this scan
 
     def tick(self, names: frozenset[bytes], gone: frozenset[int], now: float) -> bool:
-        """Go on, if there is reason to; whether all calls have been looked at."""
+        """Continue the scan if one is needed; return True once all calls have been scanned."""
         if self._began_at < 0:
             self._began_at = now
         if (names, gone) != self._about:
@@ -149,7 +150,7 @@ class Survey:
         if node == self._node:
             try:
                 self._members.join(PLACES + key, did, dialog_hash, 0, int(time.time()), True)
-            except ShmError:  # the table is full, or somebody has the lock
+            except ShmError:  # the table is full or locked
                 self._lacks = True
         elif node in self._about[1]:
             self._counted[key[len(ON_A_GATEWAY) :]] += 1

@@ -1,4 +1,4 @@
-"""CURVE keys: a pair for each node, the secret half in a file of its own."""
+"""CURVE key pairs for cluster nodes; each secret key is stored in its own file."""
 
 from __future__ import annotations
 
@@ -11,12 +11,12 @@ from proxy.errors import SipherdError
 
 
 def public_key(secret: str) -> str:
-    """The public key that belongs to a secret one."""
+    """Return the CURVE public key for a secret key."""
     return zmq.curve_public(secret.encode()).decode()
 
 
 def generate(file: Path) -> str:
-    """Make a pair, write the secret key to a new file that only its owner can read; the public."""
+    """Generate a key pair, write the secret key to a new 0600 file and return the public key."""
     public, secret = zmq.curve_keypair()
     try:
         fd = os.open(file, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)

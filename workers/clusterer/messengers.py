@@ -1,4 +1,4 @@
-"""What processes of this node tell their like on others, by the links of its clusters."""
+"""Relaying of messages between this node's processes and their counterparts on peers."""
 
 from __future__ import annotations
 
@@ -20,11 +20,11 @@ SHARED: Final = bytes((InternalMessage.ROWS,))
 EVERYBODY: Final = 0
 EVENT: Final = bytes((InternalMessage.EVENT,))
 WAITING: Final = 10_000
-AT_A_TIME: Final = 100  # of those: a socket drops what its queue does not hold (bus.py)
+AT_A_TIME: Final = 100  # events sent per call, because a socket drops what exceeds its queue
 
 
 class RowMessenger:
-    """Between the storage process of this node and those of others."""
+    """Relays messages about provisioned rows between the storage processes of the nodes."""
 
     def __init__(self, topology: Topology) -> None:
         self._topology = topology
@@ -36,12 +36,12 @@ class RowMessenger:
             cluster.let_answer(FrameKind.ROWS, self._hear)
 
     def _hear(self, link: Link, frame: Frame, _now: int, _wall: int) -> None:
-        """What does not fit is lost: it is asked for again."""
+        """Pass a ROWS frame to the storage process; if it is dropped, it is requested again."""
         question = StorageQuery(Kind.ROWS, CLUSTERER, link.peer, [frame.body])
         storage_mailbox(self._topology.child).put(encode_question(question))
 
     def send(self, message: bytes) -> bool:
-        """Something for a node, or for all; False when the message is something else."""
+        """Send a rows message to one peer or all; return False if it is of another kind."""
         if message[:1] != SHARED:
             return False
         node, body = int.from_bytes(message[1:3], "little"), message[3:]
@@ -52,15 +52,16 @@ class RowMessenger:
 
 
 class EventMessenger:
-    """Between the timekeeper of this node and those of others: who takes over can tell what was.
+    """Relays history events between the nodes, so that the history survives a failover.
 
-    What cannot be sent waits, up to a bound. A node that was down lacks what happened meanwhile.
+    Events wait in a bounded queue while no peer is reachable. A node that was down misses the
+    events of that time.
     """
 
     def __init__(self, topology: Topology) -> None:
         self._topology = topology
         self._waiting: deque[bytes] = deque(maxlen=WAITING)
-        self.is_behind = False  # more could be sent than was
+        self.is_behind = False  # more events are ready than were sent
         self._counters = topology.child.tables.slots.counters(topology.child.slot)
         topology.listeners.append(self._listen)
 
@@ -73,7 +74,7 @@ class EventMessenger:
             events.push(0, b"", 0, frame.body)
 
     def send(self, message: bytes) -> bool:
-        """An event for all nodes; False when the message is something else."""
+        """Queue a history event for all peers; return False if the message is of another kind."""
         if message[:1] != EVENT:
             return False
         if len(self._waiting) == WAITING:
@@ -83,7 +84,7 @@ class EventMessenger:
         return True
 
     def tick(self, most: int = AT_A_TIME) -> None:
-        """Send the oldest that wait, if somebody is in reach."""
+        """Send up to `most` of the oldest queued events, if any peer is reachable."""
         others = ways(self._topology.clusters.values())
         self.is_behind = len(others) > 0 and len(self._waiting) > most
         for _ in range(min(most, len(self._waiting)) if others else 0):

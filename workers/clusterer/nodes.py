@@ -1,4 +1,4 @@
-"""Which nodes there are: those of the configuration, or the rows of OpenSIPS' table `clusterer`."""
+"""The cluster node list, from the configuration or from OpenSIPS' `clusterer` table."""
 
 from __future__ import annotations
 
@@ -13,14 +13,14 @@ from workers.settings.cluster import parse_cluster_url
 from workers.settings.sections import Config
 from workers.settings.value_types import Endpoint
 
-NO_PING_RETRIES: Final = 3  # of a node of which nothing else is said, as in OpenSIPS' table
+NO_PING_RETRIES: Final = 3  # the default, as in OpenSIPS' table
 NOT_STORED: Final = -1
 SEED: Final = "seed"
 COLUMNS: Final = 10
 
 
 class ClusterNode(NamedTuple):
-    """A node in a cluster, this one included."""
+    """One member of a cluster, which may be this node."""
 
     cluster: int
     node: int
@@ -35,7 +35,7 @@ class ClusterNode(NamedTuple):
 
 
 def configured(config: Config) -> list[ClusterNode]:
-    """The nodes that the configuration names."""
+    """Return the cluster nodes defined in the configuration file."""
     found = []
     for member in config.cluster.clusters:
         assert config.cluster.bind is not None
@@ -45,7 +45,7 @@ def configured(config: Config) -> list[ClusterNode]:
 
 
 def from_rows(rows: Iterable[list[str | None]]) -> tuple[list[ClusterNode], list[str]]:
-    """The nodes in the rows of a database; and a sentence for each row that is none."""
+    """Return the nodes in `clusterer` rows, and an error message for each invalid row."""
     found: dict[tuple[int, int], ClusterNode] = {}
     wrong = []
     for row in rows:
@@ -59,7 +59,7 @@ def from_rows(rows: Iterable[list[str | None]]) -> tuple[list[ClusterNode], list
 
 
 def ways(clusters: Iterable[Cluster]) -> Collection[tuple[Cluster, Link]]:
-    """How each other node is reached that is, whatever clusters it is in."""
+    """Return one (cluster, link) pair for each reachable peer, across all clusters."""
     found = {
         peer: (cluster, link)
         for cluster in clusters
@@ -97,7 +97,7 @@ def _number(text: str | None) -> int:
 
 
 def silence_ms(config: Config, own: ClusterNode) -> int:
-    """After how long a node is down: the setting, or what this node's row makes of it."""
+    """Return the heartbeat timeout: the setting, scaled by this node's no_ping_retries."""
     if own.db_id == NOT_STORED:
         return config.cluster.silence_ms
     return config.cluster.silence_ms * own.no_ping_retries // NO_PING_RETRIES

@@ -1,4 +1,4 @@
-"""What operators want of the clusterer (`sipherd ctl`): done here, answered on its status page."""
+"""Control commands (`sipherd ctl`) that the clusterer executes and reports on its status page."""
 
 from __future__ import annotations
 
@@ -16,18 +16,18 @@ from workers.settings.contents import CAPABILITIES, COUNTS
 ANSWERS: Final = 32
 DONE: Final = ""
 REMOVE_NODE: Final = "remove_node"
-# Commands that hold as long as the server runs, whatever becomes of this topology. Of two about one
-# thing the last word holds: an order is named by all its arguments but WORD.
+# Commands that persist until the server stops, even across clusterer restarts. A later command
+# replaces an earlier one whose arguments are equal apart from `WORD`.
 STANDING: Final = {"set_status", "set_cap_status", REMOVE_NODE}
 WORD: Final = "status"
 
 
 class CommandRefusal(Exception):
-    """Why an order is not carried out."""
+    """Raised with the reason why a control command cannot be executed."""
 
 
 class OperatorCommands:
-    """Carries out orders, one message each: a number to answer under, a name, and arguments."""
+    """Executes control commands; each message has a request number, a name and arguments."""
 
     def __init__(
         self,
@@ -38,8 +38,9 @@ class OperatorCommands:
         self._topology = topology
         self._activate_tag = activate
         self._report_soon = report_soon
-        self.reload: Callable[[int], None] = self.answer  # of the nodes: an order's number
-        self.answers: dict[str, str] = {}  # the last ones; "" means done
+        # reloads the nodes; takes the request number
+        self.reload: Callable[[int], None] = self.answer
+        self.answers: dict[str, str] = {}  # the latest results; "" means success
         self._known: dict[str, Callable[..., None]] = {
             "set_status": self._set_status,
             "set_cap_status": self._set_cap_status,
@@ -49,7 +50,7 @@ class OperatorCommands:
         }
 
     def receive(self, message: bytes) -> None:
-        """A message of the control topology."""
+        """Execute a control command, or pass any other message on to the anycast relay."""
         if message[:1] != bytes((InternalMessage.ORDER,)):
             self._topology.strays.send(message)
             return
@@ -75,14 +76,14 @@ class OperatorCommands:
         memory.write()
 
     def resume(self) -> None:
-        """Carry out again what a clusterer before this one was told."""
+        """Apply again the persistent commands saved by an earlier clusterer process."""
         for name, arguments in self._topology.memory.standing:
             if name in STANDING:
                 with suppress(CommandRefusal, TypeError):
                     self._known[name](**arguments)
 
     def read_anew(self) -> None:
-        """The nodes are those of the file or the database again: none of them is removed."""
+        """Discard the saved remove_node commands, because the node list has been reloaded."""
         memory = self._topology.memory
         left = [each for each in memory.standing if each[0] != REMOVE_NODE]
         if left != memory.standing:
@@ -90,7 +91,7 @@ class OperatorCommands:
             memory.write()
 
     def answer(self, number: int, failure: str = DONE) -> None:
-        """Say that it is done, or why it is not."""
+        """Publish a command's result: success, or the reason for its failure."""
         self.answers[str(number)] = failure
         while len(self.answers) > ANSWERS:
             del self.answers[next(iter(self.answers))]

@@ -1,4 +1,4 @@
-"""What the clusterer waits for: ZeroMQ's sockets and plain descriptors, by one epoll."""
+"""An epoll-based poller for ZeroMQ sockets and plain file descriptors."""
 
 from __future__ import annotations
 
@@ -8,20 +8,21 @@ from typing import Final
 import zmq
 
 Socket = zmq.Socket[bytes]
-EVENTS: Final = 16  # told at a time
-MESSAGE: Final = int(zmq.POLLIN)  # an enum's own operators take longer than the question
+EVENTS: Final = 16  # maximum events per epoll call
+MESSAGE: Final = int(zmq.POLLIN)  # a plain int, because enum operators are slow
 
 
 class Poller:
-    """As zmq.Poller, which asks each of its sockets twice whenever it waits."""
+    """A faster replacement for zmq.Poller, which queries each socket twice per wait."""
 
     def __init__(self) -> None:
         self._epoll = select.epoll()
         self._sockets: dict[int, Socket] = {}  # by descriptor
-        self._unsure: set[Socket] = set()  # may have more: a descriptor tells only of what is new
+        # may have more messages; the descriptor is edge-triggered
+        self._unsure: set[Socket] = set()
 
     def register(self, source: Socket | int, events: int = select.EPOLLIN) -> None:
-        """Wait for messages of a socket, or for a descriptor."""
+        """Add a ZeroMQ socket or a file descriptor to the poll set."""
         fd = source
         if isinstance(source, zmq.Socket):
             fd = int(source.getsockopt(zmq.FD))
@@ -30,7 +31,7 @@ class Poller:
         self._epoll.register(fd, events)
 
     def unregister(self, source: Socket | int) -> None:
-        """Do so no longer."""
+        """Remove a ZeroMQ socket or a file descriptor from the poll set."""
         fd = source
         if isinstance(source, zmq.Socket):
             fd = int(source.getsockopt(zmq.FD))
@@ -39,7 +40,7 @@ class Poller:
         self._epoll.unregister(fd)
 
     def poll(self, longest_ms: int) -> set[Socket | int]:
-        """Wait until something has come, or for so long; where it has."""
+        """Wait up to `longest_ms` and return the sockets and descriptors that are ready."""
         ready: set[Socket | int] = {each for each in self._unsure if has_message(each)}
         for fd, _ in self._epoll.poll(0 if ready else longest_ms / 1_000, EVENTS):
             ready.add(self._sockets.get(fd, fd))
@@ -48,5 +49,5 @@ class Poller:
 
 
 def has_message(socket: Socket) -> bool:
-    """Whether there is something to receive."""
+    """Return True if a ZeroMQ socket has a message to receive."""
     return bool(int(socket.getsockopt(zmq.EVENTS)) & MESSAGE)

@@ -1,7 +1,7 @@
-"""The clusterer's loop: frames in, what is due, frames out.
+"""The clusterer's main loop: receive frames, run timers, send frames.
 
-It never waits but in its one poll, and holds no lock across a send: a peer that is dead, frozen or
-slow costs what its queues hold (bus.py), and no worker anything.
+It blocks only in its poll and holds no lock while sending. A dead, frozen or slow peer costs only
+the memory of its queues and never affects a worker.
 """
 
 from __future__ import annotations
@@ -30,49 +30,50 @@ from workers.settings.cluster import PACE, read_secret_key
 from workers.system.clocks import monotonic_ms, wall_ms
 from workers.system.priority import yield_cpu
 
-FRAMES: Final = 8  # taken before the clock is looked at again
-SLICE_MS: Final = 20  # of taking frames, before beats and the rest have their turn
+FRAMES: Final = 8  # frames received between two clock checks
+SLICE_MS: Final = 20  # maximum time spent receiving before heartbeats and timers run
 IDLE_MS: Final = 250
 MESSAGES: Final = 64
-REPORT_MS: Final = 250  # while there is something to tell
-CALM_MS: Final = 1_000  # between two looks at what hardly changes by itself
-TAGS_MS: Final = 200  # between two looks at tags of which somebody might have to take over
-LAST_WORDS_S: Final = 2.0  # how long workers that are being stopped are followed
-LAST_ACKS_S: Final = 1.0  # and what they changed is waited for at the peers
+REPORT_MS: Final = 250  # status report interval while there is activity
+CALM_MS: Final = 1_000  # interval of the periodic checks while idle
+TAGS_MS: Final = 200  # interval between checks of sharing tags that may need a takeover
+LAST_WORDS_S: Final = 2.0  # at shutdown, how long to keep replicating the workers' changes
+LAST_ACKS_S: Final = 1.0  # at shutdown, how long to wait for the peers' ACKs
 
 
-TICK_MS: Final = 1  # between two looks as a rule,
-SPARED_MS: Final = 4  # but so much of it may be saved up: what comes after quiet need not wait
-# While many come, it sleeps between two turns, whatever else arrives: so many times as long as the
-# last one took of a processor, which is then its share of one, but no longer than a peer may lag.
+TICK_MS: Final = 1  # minimum average interval between ticks
+# ticks that can be saved up, so that a change after an idle period is sent at once
+SPARED_MS: Final = 4
+# Under load the loop sleeps between iterations to batch changes. It sleeps this many times the CPU
+# time of the last iteration, which caps its CPU share, but never longer than a peer may lag.
 NAPS_PER_TURN: Final = 10
 LONGEST_NAP_MS: Final = 25
 NAP_TAKING_MS: Final = 5
-MANY: Final = 8  # records in a turn
-LONG_NS: Final = 300_000  # of a processor: after that somebody else should have it
+MANY: Final = 8  # records per iteration that count as load
+LONG_NS: Final = 300_000  # CPU time after which the process yields
 
 
 class Pacing:
-    """The moments of looks, in milliseconds of any clock, and the naps between them.
+    """Rate limiter for the clusterer's ticks and for its sleeps under load; times are in ms.
 
-    What a look costs by itself is shared by all that it finds.
+    Batching spreads the fixed cost of a tick over more changes.
     """
 
     def __init__(self) -> None:
-        self.free_at = 0  # when the next look may be
-        self._told = 0  # records, by the last turn
+        self.free_at = 0  # earliest time of the next tick
+        self._told = 0  # records sent up to the last iteration
         self._taken = 0
         self._used_ns = 0
-        self.was_long = False  # the last turn
+        self.was_long = False  # the last iteration exceeded `LONG_NS`
 
     def looked(self, now: int) -> None:
-        """Another look has begun: at its time, or before, for what was left to do at once."""
+        """Record the start of a tick, which may be early if work was left over."""
         self.free_at = min(max(self.free_at, now - SPARED_MS), now) + TICK_MS
 
     def nap(self, told: int, taken: int, used_ns: int) -> int:
-        """How long to sleep before the next turn so that it has more to do, if the last had much.
+        """Return how long to sleep for batching if the last iteration was busy, otherwise 0.
 
-        Records told and taken so far, and what has been used of a processor.
+        The arguments are running totals of records sent, records applied and CPU time.
         """
         turn_ns, self._used_ns = used_ns - self._used_ns, used_ns
         self.was_long = turn_ns >= LONG_NS
@@ -85,7 +86,7 @@ class Pacing:
 
 
 class ClustererProcess:
-    """All clusters of this node, their stores, and the bus under them."""
+    """The clusterer process: this node's clusters, their table stores and the bus."""
 
     def __init__(self, child: Child) -> None:
         config = child.config
@@ -111,18 +112,19 @@ class ClustererProcess:
         self.tags = TagWatch(child, self.clusters)
         self.counts = ClusterCounts(child, self.clusters)
         self.pacing = Pacing()
-        self.works = False  # for longer than whoever waits for the processor should wait
+        self.works = False  # busy enough that the CPU should be yielded
         self.due = self.report_at = self.tags_at = self.counts_at = 0
         self.reported_at = 0
-        self.are_tags_settled = False  # when it was looked at last
-        self.slack = 0  # how late a report or a look at tags may be, to come with something else
-        self.moved = self.reported = 0  # records told and taken; the same at the last report
-        self.ends = Poller()  # what a nap is broken off for
+        self.are_tags_settled = False  # as of the last check
+        self.slack = 0  # how long a report or tag check may be delayed to share a wake-up
+        self.moved = self.reported = 0  # records sent and applied: now, and at the last report
+        self.ends = Poller()  # the events that interrupt a batching sleep
         for fd in (child.stop_fd, child.parent_fd):
             self.ends.register(fd)
             self.bus.poller.register(fd)
         for fd in (self.wake_fd, self.mailbox.eventfd, child.bell):
-            self.bus.poller.register(fd, select.EPOLLIN | select.EPOLLET)  # nobody reads them
+            # edge-triggered, because they are never read
+            self.bus.poller.register(fd, select.EPOLLIN | select.EPOLLET)
         if self.tags.fd >= 0:
             self.bus.poller.register(self.tags.fd)
         if secret is None:
@@ -133,7 +135,7 @@ class ClustererProcess:
         child.prepare = self.prepare
 
     def prepare(self, child: Child) -> Commit:
-        """Take the nodes and keys of another revision; the Commit lets them hold."""
+        """Prepare a reload of the nodes and keys; the returned `Commit` applies it."""
         cluster = child.config.cluster
         nodes = None if cluster.from_database else configured(child.config)
 
@@ -145,10 +147,10 @@ class ClustererProcess:
 
         return commit
 
-    # -- the loop ----------------------------------------------------------------------------------
+    # -- main loop ---------------------------------------------------------------------------------
 
     def serve(self) -> int:
-        """Turn after turn until asked to stop; then the last changes are told."""
+        """Run the loop until asked to stop, then replicate the last changes."""
         child = self.child
         ended = {child.stop_fd, child.parent_fd}
         self.report.tick(monotonic_ms(), wall_ms())
@@ -160,7 +162,7 @@ class ClustererProcess:
             self.attend(ready)
 
     def _sleep(self) -> set[Any]:
-        """Wait until something is to be done; what is ready."""
+        """Wait for work and return the sockets and descriptors that are ready."""
         nap = self._nap()
         if nap:
             self.due = 0
@@ -171,7 +173,7 @@ class ClustererProcess:
         return self.bus.poller.poll(poll_timeout)
 
     def _nap(self) -> int:
-        """How long to sleep so that the next turn has more to do, if the last one had much."""
+        """Return how long to sleep for batching, in milliseconds; 0 during a snapshot."""
         clusters = self.clusters.values()
         told = sum(cluster.wire.tallies["records"] for cluster in clusters)
         taken = sum(cluster.wire.tallies["applied"] for cluster in clusters)
@@ -179,10 +181,10 @@ class ClustererProcess:
         nap = self.pacing.nap(told, taken, time.thread_time_ns())
         waited_for = any(cluster.comparison.is_waited_for for cluster in clusters)
         self.works = waited_for or self.pacing.was_long
-        return 0 if waited_for else nap  # a snapshot's frames are waited for by the other side
+        return 0 if waited_for else nap  # the peer is waiting for snapshot frames
 
     def poll_timeout(self) -> int:
-        """How long the loop may sleep, milliseconds; wake-ups are asked for when it may."""
+        """Return the poll timeout in milliseconds, and request wake-ups if the loop will sleep."""
         now = monotonic_ms()
         if not self.mailbox.may_sleep():
             return 0
@@ -201,7 +203,7 @@ class ClustererProcess:
         return self.ring.announce_sleep(READER_CLUSTER, self.stores[0].position)
 
     def attend(self, ready: Container[object]) -> None:
-        """Whatever there is to do."""
+        """Run one loop iteration: handle messages and frames, run the timers, and send."""
         self.child.beat()
         self.ring.awake(READER_CLUSTER)
         now = monotonic_ms()
@@ -223,7 +225,7 @@ class ClustererProcess:
         if now >= self.due:
             self.tick(now)
         self.send()
-        self.child.readers.wake()  # of what other nodes have told
+        self.child.readers.wake()  # wake the readers of changes received from peers
         is_calm = self.is_calm
         self.slack = IDLE_MS if is_calm and self.are_tags_settled else 0
         if not is_calm:
@@ -239,7 +241,7 @@ class ClustererProcess:
 
     @property
     def is_calm(self) -> bool:
-        """Whether the next report can wait, and what it sees to."""
+        """True if nothing needs an early status report or the maintenance that runs with it."""
         return (
             self.moved == self.reported
             and not self.child.config.cluster.from_database
@@ -249,7 +251,7 @@ class ClustererProcess:
         )
 
     def take_frames(self, now: int, ready: Container[object]) -> bool:
-        """Hand the frames that came to the clusters; whether there were any."""
+        """Pass the received frames to their clusters; return True if there were any."""
         came = False
         until = now + SLICE_MS
         while True:
@@ -269,49 +271,52 @@ class ClustererProcess:
                 return came
 
     def tick(self, now: int) -> None:
-        """Tell the clusters what changed here, and let them do what is due."""
+        """Exchange counts with the clusters and run their timers and replication."""
         self.topology.ticked_at = now
         self.pacing.looked(now)
         wall = wall_ms()
-        if now >= self.counts_at:  # before the clusters, who tell them at about the same time
+        if now >= self.counts_at:  # before the clusters' tick, which sends them
             self.counts_at = now + PACE.counts
             self.counts.tell(now)
         more = self.counts.hear(now, wall)
         due = min((b.tick(now, wall) for b in self.clusters.values()), default=now + IDLE_MS)
-        if due > now:  # else there is something left to do at once
+        if due > now:  # otherwise work is pending now
             due = now + TICK_MS if more else max(due, now + TICK_MS)
         self.due = due
 
     def send(self) -> None:
-        """What the clusters want to leave, leaves."""
+        """Send the clusters' outgoing frames on the bus."""
         for cluster in self.clusters.values():
             for node, channel, frame in cluster.ready():
                 self.bus.send(node, channel, frame)
 
     def wake(self) -> None:
-        """There is something to do for the clusters; a new one gets its tags before any frame."""
+        """Schedule an immediate tick and tag check, so a new cluster has its tags before any
+        frame.
+        """
         self.due = self.tags_at = 0
 
     def report_soon(self) -> None:
-        """An operator waits for what the status page is going to say."""
+        """Schedule an immediate status report, because a command waits for its result."""
         self.report_at = -IDLE_MS
-        self.due = self.counts_at = 0  # the counts see each order, also one that is soon undone
+        # so that the counts reflect every command, even one that is soon undone
+        self.due = self.counts_at = 0
 
     def activate(self, cluster: Cluster, tag: str) -> None:
-        """Make this node the one that acts for a tag."""
+        """Make this node active for a sharing tag."""
         cluster.activate(tag, monotonic_ms(), wall_ms())
         self.tags.publish()
         self.due = 0
 
     def follow_tags(self, now: int) -> None:
-        """An address that has left takes its tags along before anything else is done."""
+        """Update the sharing tags from the virtual IP addresses, before any other work."""
         if self.tags.tick(now, wall_ms()):
             self.due = 0
         self.are_tags_settled = self.tags.are_settled
         self.tags_at = now + (CALM_MS if self.are_tags_settled else TAGS_MS)
 
     def receive(self, message: bytes) -> None:
-        """A message from another process of this node."""
+        """Dispatch a message from another process of this node."""
         takers = (
             self.rows.send,
             self.events.send,
@@ -321,10 +326,10 @@ class ClustererProcess:
         if not any(take(message) for take in takers):
             self.orders.receive(message)
 
-    # -- the end -----------------------------------------------------------------------------------
+    # -- shutdown ----------------------------------------------------------------------------------
 
     def finish(self) -> int:
-        """The server stops: tell what the workers change to their end, and say good-bye."""
+        """Shut down: replicate the workers' last changes, wait for ACKs and send BYE."""
         for fd in (self.child.stop_fd, self.child.parent_fd):
             self.bus.poller.unregister(fd)
         until = time.monotonic() + LAST_WORDS_S
@@ -352,7 +357,7 @@ class ClustererProcess:
 
 
 def is_awaited(cluster: Cluster) -> bool:
-    """Whether a peer has yet to say that it has what changed here."""
+    """Return True if a reachable peer has not yet acknowledged all local changes."""
     head = cluster.replication.backlog.head
     links = cluster.links.values()
     return any(
@@ -361,5 +366,5 @@ def is_awaited(cluster: Cluster) -> bool:
 
 
 def serve(child: Child) -> int:
-    """The process, until it is asked to stop."""
+    """Run the clusterer process until it is asked to stop."""
     return ClustererProcess(child).serve()

@@ -1,4 +1,4 @@
-"""The tables of this node that a cluster keeps equal, each by its adapter."""
+"""The replication adapters for each of this node's shared tables."""
 
 from __future__ import annotations
 
@@ -36,46 +36,46 @@ from workers.runtime.child import Child
 from workers.settings.cluster_rules import dividing_places
 from workers.settings.contents import CONTENTS
 
-BUCKETS: Final = 1 << 32  # more than a table has: cursors of several tables
+# above any table's bucket count, so that a cursor can also encode the table
+BUCKETS: Final = 1 << 32
 
 
 class LocationAdapter(Adapter):
-    """The location table, or one with the same records: they travel as they are stored."""
+    """Replication adapter for the location table and other tables that store bindings."""
 
     def __init__(self, table: LocationTable, table_id: int = LOCATION) -> None:
         super().__init__(table_id, table, BindingsCodec())
 
     def body(self, key: bytes, payload: bytes) -> bytes | None:
-        """The record, unless a peer would refuse it and all that is sent with it."""
+        """Return the record, or None if it is invalid and would make a peer reject the frame."""
         return payload if self.form.sound(payload) else None
 
     def commit(self, key: bytes, stamp: int, payload: bytes | None, body: bytes) -> bool:
-        """Store the record, with when it is due and how many live bindings it has."""
+        """Commit a location record with its next expiry time and binding count."""
         return commit_record(self.table, key, stamp, body)
 
 
 class DestinationAdapter(Adapter):
-    """The table of destinations: a record is stored as it travels."""
+    """Replication adapter for the gateway state table."""
 
     def __init__(self, table: DestinationTable) -> None:
         super().__init__(DESTINATIONS, table, WholeForm())
         self._destinations = table
 
     def commit(self, key: bytes, stamp: int, payload: bytes | None, body: bytes) -> bool:
-        """Store the record, with when its tombstone may go."""
+        """Commit a gateway state record, with the expiry time if it is a tombstone."""
         return commit(self._destinations, key, stamp, body)
 
 
-Membership = tuple[bytes, bytes]  # the dialog's did, the profile's key
+Membership = tuple[bytes, bytes]  # dialog ID, profile key
 
 
 class DialogAdapter(Adapter):
-    """The dialog table, and what a peer's change of it means for the profiles.
+    """Replication adapter for the dialog table, which also maintains profile membership.
 
-    A record travels as it is stored. Who is in which profile is a table of this node's own: other
-    nodes' calls are members here as ours are, so that a limit counts each call once on every node.
-    They join whatever the limit, for they are there, and leave when it is told that they have
-    ended.
+    The profile table is local to each node. Calls of other nodes are added to it like local ones,
+    so a limit counts each call once on every node. They join regardless of the limit, because they
+    already exist, and leave when their end is replicated.
     """
 
     def __init__(self, table: DialogTable, profiles: Profiles, counters: Counters) -> None:
@@ -84,17 +84,17 @@ class DialogAdapter(Adapter):
         self._counters = counters
 
     def body(self, key: bytes, payload: bytes) -> bytes | None:
-        """The record, unless a peer would refuse it and all that is sent with it."""
+        """Return the record, or None if it is invalid and would make a peer reject the frame."""
         if self.form.names(key) and self.form.sound(payload):
             return payload
         self._counters.add(CORRUPT_RECORDS, 1)
         return None
 
     def commit(self, key: bytes, stamp: int, payload: bytes | None, body: bytes) -> bool:
-        """Store the record; its profiles are joined before and left after that.
+        """Commit a dialog record, joining its new profiles before and leaving old ones after.
 
-        So whoever dies in between leaves a member too many, which the sweep finds, and none too
-        few.
+        A crash in between thus leaves an extra member, which the sweep removes, and never a missing
+        one.
         """
         before, after = self._memberships(payload), self._memberships(body)
         hash32 = self.table.hash_of(key)
@@ -108,7 +108,7 @@ class DialogAdapter(Adapter):
         return done
 
     def _memberships(self, payload: bytes | None) -> set[Membership]:
-        """What a live dialog is in, of the profiles that this node declares."""
+        """Return a live dialog's memberships in the profiles that this node declares."""
         if payload is None or not is_sound(payload):
             return set()
         if payload[AT_STATE] == DialogState.DELETED or not payload[AT_PROFILES]:
@@ -133,12 +133,12 @@ class DialogAdapter(Adapter):
         did, profile = membership
         try:
             self._profiles.leave(profile, did, now)
-        except ShmError:  # the sweep of the profiles sees to it
+        except ShmError:  # the profile sweep removes it later
             self._counters.add(LOCK_TIMEOUTS, 1)
 
 
 class ScriptAdapter(Adapter):
-    """What policies keep, in a file for each table; other nodes' bans hold here at once."""
+    """Replication adapter for the policy's script tables and for flood bans."""
 
     def __init__(self, child: Child) -> None:
         tables = child.tables.scripts
@@ -149,11 +149,11 @@ class ScriptAdapter(Adapter):
         self._counters = child.tables.slots.counters(child.slot)
 
     def table_of(self, key: bytes) -> ScriptRecords | None:
-        """None for a table that other nodes have alone."""
+        """Return the script table that stores a key, or None if only other nodes have it."""
         return self._by_name.get(key.partition(b"\0")[0])
 
     def scan(self, cursor: int, limit: int) -> tuple[list[tuple[bytes, bytes]], int]:
-        """One table after the other."""
+        """Scan all script tables one after another, with a single cursor."""
         number, bucket = divmod(cursor, BUCKETS)
         rows, following = self._tables[number].scan(bucket, limit)
         if following:
@@ -161,11 +161,11 @@ class ScriptAdapter(Adapter):
         return rows, (number + 1) % len(self._tables) * BUCKETS
 
     def body(self, key: bytes, payload: bytes) -> bytes | None:
-        """The record, unless a peer would refuse it and all that is sent with it."""
+        """Return the record, or None if it is invalid and would make a peer reject the frame."""
         return payload if self.form.sound(payload) else None
 
     def commit(self, key: bytes, stamp: int, payload: bytes | None, body: bytes) -> bool:
-        """Store the record; one of the flood guard is followed as well."""
+        """Commit a script table record, and apply it at once if it is a flood ban."""
         table = self.table_of(key)
         done = table is not None and commit_script(table, key, stamp, body, self._counters)
         sources = self._child.tables.sources
@@ -177,18 +177,18 @@ class ScriptAdapter(Adapter):
 
 
 def script_adapter(child: Child) -> ScriptAdapter | None:
-    """The adapter for what policies keep; None where they keep nothing."""
+    """Return the adapter for the script tables, or None if there are none."""
     return ScriptAdapter(child) if child.tables.scripts else None
 
 
 def subscription_adapter(child: Child) -> LocationAdapter | None:
-    """The adapter for those who watch calls; None where these are not tracked."""
+    """Return the adapter for subscriptions, or None if there is no subscription table."""
     table = child.tables.subscriptions
     return None if table is None else LocationAdapter(table, table_ids.SUBSCRIPTIONS)
 
 
 def dialog_adapter(child: Child) -> DialogAdapter | None:
-    """The adapter for this node's calls; None where they are not tracked."""
+    """Return the adapter for dialogs, or None if dialogs are not tracked."""
     table, members = child.tables.dialogs, child.tables.profiles
     if table is None or members is None:
         return None
@@ -209,7 +209,7 @@ ADAPTERS: Final[dict[int, Callable[[Child], Adapter | None]]] = {
 
 
 def open_store(child: Child, contents: Collection[str]) -> TableStore:
-    """The store of those tables that are in `contents`."""
+    """Return a `TableStore` for the tables named in `contents`."""
     wanted = [each.table for each in CONTENTS if each.table and each.name in contents]
     adapters = [ADAPTERS[table](child) for table in wanted]
     return TableStore(child.tables.changes, [each for each in adapters if each is not None])

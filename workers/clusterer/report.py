@@ -1,4 +1,4 @@
-"""What the clusterer says of itself: a page for `sipherd ctl`, statistics, the log."""
+"""Clusterer reporting: the status page for `sipherd ctl`, statistics and log messages."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from workers.clusterer.saved_state import AGAIN_MS
 from workers.clusterer.topology import Topology
 from workers.settings.contents import COUNTS
 
-# What the bus and the clusters count, and the counter it goes into.
+# Mapping from the bus's and the clusters' counter names to statistics counters.
 OF_THE_BUS: Final = {
     "sent": ids.CLUSTER_FRAMES_SENT,
     "sent_bytes": ids.CLUSTER_BYTES_SENT,
@@ -46,29 +46,29 @@ OF_A_CLUSTER: Final = {
     "snapshots_failed": ids.CLUSTER_SNAPSHOTS_FAILED,
     "repaired": ids.CLUSTER_RECORDS_REPAIRED,
 }
-# What somebody has to put right, and what an operator should see; the rest is for level info.
+# Events by log level: error, warning and notice. All others are logged as info.
 ERRORS: Final = {"node refused"}
 ALARMS: Final = {"node down", "clock leads", "changes lost", "bad frame"}
 NOTICES: Final = {"node up", "node removed", "synced", "sharing tag changed"}
 WARN_AGAIN_MS: Final = 60_000
-SETTLING_MS: Final = 5_000  # after a start, until other nodes have been heard
+SETTLING_MS: Final = 5_000  # time after startup for peers to be seen
 
 
 class ClusterReport:
-    """Carries what is known to where it is read."""
+    """Publishes the clusterer's state to the status page, the counters and the log."""
 
     def __init__(self, topology: Topology, answers: dict[str, str]) -> None:
         self._topology = topology
-        self._answers = answers  # to operators
+        self._answers = answers  # results of control commands
         self._counters = topology.child.tables.slots.counters(topology.child.slot)
         self._told: dict[int, Counter[str]] = {}
         self._write_at = 0
         self._watch_at = -1
-        self._is_new = False  # a node that has not known any other
+        self._is_new = False  # this node has never seen a peer
         self._warned: dict[tuple[object, ...], int] = {}
 
     def tick(self, now: int, wall: int) -> None:
-        """Everything that is due a few times a second."""
+        """Update the counters, the log, the saved state and the status page."""
         topology = self._topology
         self._count(0, topology.bus.tallies, OF_THE_BUS)
         for number, cluster in topology.clusters.items():
@@ -83,7 +83,7 @@ class ClusterReport:
         self._show(now, wall)
 
     def _warn(self, now: int, event: str, **who: object) -> None:
-        """Say it once a minute: who is refused tries again every two seconds."""
+        """Log a warning at most once a minute, because a rejected peer retries every 2 seconds."""
         self._warned = {each: at for each, at in self._warned.items() if now - at < WARN_AGAIN_MS}
         if (event, *who.values()) not in self._warned:
             self._warned[event, *who.values()] = now
@@ -121,7 +121,7 @@ class ClusterReport:
             memory.write()
 
     def _watch(self, now: int, wall: int) -> None:
-        """Have it remembered when a node is lost or back, also one that was lost unseen."""
+        """Add a history event when a peer is lost or returns, even across a restart."""
         memory = self._topology.memory
         links = [link for each in self._topology.clusters.values() for link in each.links.values()]
         reached = {link.peer for link in links if link.next_hop}
@@ -130,12 +130,13 @@ class ClusterReport:
             self._is_new = memory.reached is None
         before = {*(memory.reached or ())}
         if now < self._watch_at:
-            if self._is_new and reached - before:  # met for the first time
+            if self._is_new and reached - before:  # seen for the first time
                 memory.reached = sorted(reached | before)
                 memory.write()
             return
         lost = before & {link.peer for link in links} - reached
-        for node in sorted(lost | reached - before):  # first, for whoever is killed does it again
+        # log before saving, so that a crash repeats the event rather than losing it
+        for node in sorted(lost | reached - before):
             kind = EventKind.NODE_LOST if node in lost else EventKind.NODE_BACK
             self._topology.child.log.keep(Event(kind, wall, b"node %d" % node))
         if sorted(reached) != memory.reached:
@@ -154,7 +155,7 @@ class ClusterReport:
         }
         try:
             page.write(orjson.dumps(shown))
-        except ShmError as error:  # more nodes than anybody has had: the rest goes on
+        except ShmError as error:  # too many nodes for the page; the clusterer keeps running
             topology.child.log.error("status too long", reason=error)
 
     def _cluster(self, cluster: Cluster, now: int) -> dict[str, Any]:
@@ -167,7 +168,9 @@ class ClusterReport:
         }
 
     def _list(self, cluster: Cluster, now: int) -> dict[str, Any]:
-        """OpenSIPS' entry, with what the table says of each node; those switched off as well."""
+        """Return the clusterer_list entry with each node's table columns, including disabled
+        nodes.
+        """
         topology = self._topology
         number = cluster.settings.cluster
         shown: dict[str, Any] = status.clusterer_list(cluster, now)
@@ -194,7 +197,7 @@ class ClusterReport:
         shown: dict[str, Any] = status.clusterer_list_cap(cluster)
         for kind in self._topology.kinds(cluster.settings.cluster):
             off = kind in cluster.counts.disabled
-            # Counts are told anew all the time: there is nothing to synchronize.
+            # Counts are refreshed continuously, so they never need a sync.
             shown["Capabilities"].append(
                 {"name": COUNTS[kind], "state": "Ok", "enabled": "no" if off else "yes"}
             )

@@ -1,8 +1,8 @@
-"""What the clusterer knows of its earlier lives: one small file in the runtime folder.
+"""Clusterer state that survives a restart, in one small file in the runtime directory.
 
-The epoch rises at every start, also when the file was lost or the clock set back (one of the two).
-It is written before the first frame leaves. When it cannot be, on a full disk, the node goes on:
-the shared page and the clock know better than an old file.
+The epoch increases at every start, even if the file was lost or the clock was set back (but not
+both). It is written before the first frame is sent. If the write fails, for example on a full disk,
+the node keeps running, because the shared page and the clock also provide the epoch.
 """
 
 from __future__ import annotations
@@ -20,29 +20,30 @@ from workers.settings.contents import CONTENTS, TABLES
 
 FILE: Final = "cluster.json"
 
-HIGHEST: Final = 1 << 62  # of an epoch: it has to fit into the frames for ever
-AGAIN_MS: Final = 5_000  # before a file that could not be written is tried again
+HIGHEST: Final = 1 << 62  # upper limit, so that an epoch always fits into a frame
+AGAIN_MS: Final = 5_000  # retry interval after a failed write
 
 Rows = list[list[str | None]]
-Order = tuple[str, dict[str, Any]]  # its name and arguments
+Order = tuple[str, dict[str, Any]]  # command name and arguments
 
 
 @dataclass(slots=True)
 class SavedState:
-    """The epoch of this life; what the tables were when which clusters were synced; the nodes."""
+    """The clusterer's saved state: epoch, table identities, synced clusters and node list."""
 
     child: Child
     file: Path
     epoch: int
     tables: list[int] = field(default_factory=list)
     synced: list[int] = field(default_factory=list)
-    reached: list[int] | None = None  # the nodes that were in reach
-    nodes: Rows | None = None  # of the database, as it was last read
-    standing: list[Order] = field(default_factory=list)  # orders that hold until the server stops
-    failure: str = ""  # why the file is not as it should be
+    reached: list[int] | None = None  # the peers that were reachable
+    nodes: Rows | None = None  # the node rows last read from the database
+    # commands that persist until the server stops
+    standing: list[Order] = field(default_factory=list)
+    failure: str = ""  # error message of the last failed write
 
     def write(self) -> None:
-        """Replace the file, whole or not at all; a failure is said once, and tried again."""
+        """Replace the state file atomically. A failure is logged once and retried later."""
         try:
             self._replace()
         except OSError as error:
@@ -71,20 +72,20 @@ class SavedState:
 
 
 def recall(child: Child, wall: int) -> SavedState:
-    """Begin a new life: a higher epoch, and what may still be believed."""
+    """Load the saved state that is still valid, and save it with a new, higher epoch."""
     file = child.config.node.runtime_dir / FILE
     before = _read(file)
     epoch, page = before.get("epoch"), child.tables.cluster
     known = epoch if isinstance(epoch, int) and epoch < HIGHEST else 0
     last = 0 if page is None else page.incarnation()
     memory = SavedState(child, file, max(known + 1, last + 1, wall))
-    if last:  # the same server, whose clusterer was replaced
+    if last:  # only the clusterer has restarted, not the server
         memory.standing = _orders(before.get("standing"))
     reached = before.get("reached")
     if isinstance(reached, list):
         memory.reached = [each for each in reached if isinstance(each, int)]
     memory.tables = tables_of(child)
-    # Tables that were begun anew since hold nothing, whatever was synced before.
+    # Tables that were recreated since are empty, whatever was synced before.
     if before.get("tables") == memory.tables:
         synced = before.get("synced")
         memory.synced = [each for each in _listed(synced) if isinstance(each, int)]
@@ -96,7 +97,7 @@ def recall(child: Child, wall: int) -> SavedState:
 
 
 def tables_of(child: Child) -> list[int]:
-    """What tells the tables from others of the same name: each is made with a seed of its own."""
+    """Return the hash seed of each replicated table, which changes when it is recreated."""
     shared = [each.name for each in CONTENTS if each.table and child.config.replicates(each.name)]
     scripts = child.tables.scripts.values() if TABLES in shared else ()
     kept = [*(getattr(child.tables, name) for name in shared if name != TABLES), *scripts]

@@ -1,6 +1,6 @@
-"""The shared tables of one node as a cluster wants them (proxy/cluster/store.py).
+"""Implementation of `ReplicatedTables` on this node's shared tables and change ring.
 
-A change that this store has made itself is not told to the cluster again: that one knows it.
+Changes that the store has applied itself are not reported back to the cluster.
 """
 
 from __future__ import annotations
@@ -14,10 +14,10 @@ from proxy.shm.changes import OVERRUN, STRIPE, WAITING, ChangeRing
 from proxy.versions.record_codec import RecordCodec, joined
 from workers.clusterer.adapter import Adapter
 
-ATTEMPTS = 64  # a peer's change should not lose to a busy phone
-AT_ONCE = 32  # records whose memory is asked for together
-CURSOR_BITS = 40  # of a cursor; above them is the number of the table
-CURSOR_MASK = 0xFF_FFFF_FFFF  # 1 << 40 would be reckoned with as a C int
+ATTEMPTS = 64  # high, so that a peer's change wins against a busy phone
+AT_ONCE = 32  # records prefetched together
+CURSOR_BITS = 40  # the bits above these hold the table index
+CURSOR_MASK = 0xFF_FFFF_FFFF  # 1 << 40 would be computed as a C int
 _LOST = LOST
 _OVERRUN = OVERRUN
 _STRIPE = STRIPE
@@ -25,36 +25,37 @@ _WAITING = WAITING
 
 
 class TableStore:
-    """Implements Store; one for each cluster, with a cursor of its own."""
+    """One cluster's access to the replicated tables, with its own change ring position."""
 
     def __init__(self, changes: ChangeRing, adapters: list[Adapter]) -> None:
         self._all = adapters
         self.hide(set())
         self.forms: dict[int, RecordCodec] = {each.table_id: each.form for each in adapters}
-        self.was: bytes | None = None  # what apply() found
+        self.was: bytes | None = None  # the record body before the last `TableStore.apply`
         self._reader = ChangeReader(changes)
-        self._own: set[int] = set()  # where the notes of our own changes end
+        self._own: set[int] = set()  # end positions of the ring entries for changes applied here
 
     def hide(self, tables: set[int]) -> None:
-        """Go on without some tables, as long as another node does not know them."""
+        """Exclude exactly these tables from replication, because a peer does not support them."""
         shown = [adapter for adapter in self._all if adapter.table_id not in tables]
         self.adapters = {adapter.table_id: adapter for adapter in shown}
         self.tables = tuple(sorted(self.adapters))
 
     @property
     def position(self) -> int:
-        """How far the change ring has been read."""
+        """The read position in the change ring."""
         return self._reader.position
 
     @property
     def at_end(self) -> bool:
-        """Whether there is no note to read."""
+        """True if the change ring has no unread entries."""
         return self._reader.position == self._reader.ring.head
 
     def take(self, limit: int, now: int, telling: ChangeEncoder) -> int:
-        """Tell what others have changed next, as it is now; LOST when all must be read again.
+        """Pass the next changes by other processes to the encoder and return their number.
 
-        So it must when a writer has died: what it may have removed has no note.
+        Return `LOST` if a full rescan is needed: the ring has overflowed, or a writer has died and
+        may have removed a record without a ring entry.
         """
         reader = self._reader
         ring = reader.ring
@@ -81,7 +82,7 @@ class TableStore:
         return taken
 
     def _read(self, adapter: Adapter | None, keys: list[bytes], telling: ChangeEncoder) -> int:
-        """Tell what the records of some keys are now."""
+        """Pass the current state of the records with these keys to the encoder."""
         if adapter is None:
             return 0
         adapter.table.warm(keys)
@@ -98,14 +99,14 @@ class TableStore:
         self._own.clear()
 
     def fetch(self, table: int, key: bytes) -> bytes | None:
-        """The body of a record as it is now."""
+        """Return a record's current body, or None if it does not exist."""
         adapter = self.adapters[table]
         records = adapter.table_of(key)
         payload = None if records is None else records.read(key)
         return None if payload is None else adapter.body(key, payload)
 
     def warm(self, records: list[Record]) -> int:
-        """Ask for the memory of what is applied next."""
+        """Prefetch the table memory for records that are about to be applied."""
         keys: list[bytes] = []
         adapter: Adapter | None = None
         for table, key, _ in records:
@@ -120,7 +121,7 @@ class TableStore:
         return 0
 
     def apply(self, table: int, key: bytes, body: bytes, horizon: Horizon) -> bytes | None:
-        """Commit what the record here and `body` make together; None when that is nothing new."""
+        """Merge a peer's `body` into the local record; return the result, or None if unchanged."""
         adapter = self.adapters[table]
         records = adapter.table_of(key)
         if records is None:
@@ -140,12 +141,12 @@ class TableStore:
         raise LockTimeout(f"the record of {key!r} is changing too fast to take a peer's")
 
     def scan(self, cursor: int, limit: int) -> tuple[list[Record], int]:
-        """About `limit` records from `cursor` on, and the next cursor; 0 is the begin and the end.
+        """Return about `limit` records from `cursor` on, and the next cursor.
 
-        What stands above CURSOR_BITS in a cursor is which table.
+        Cursor 0 marks both the start and the end. The bits above `CURSOR_BITS` select the table.
         """
         number = cursor >> CURSOR_BITS
-        if number >= len(self.tables):  # which have become fewer
+        if number >= len(self.tables):  # tables have been excluded since the scan began
             return [], 0
         adapter = self.adapters[self.tables[number]]
         rows, following = adapter.scan(cursor & CURSOR_MASK, limit)

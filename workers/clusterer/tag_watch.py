@@ -1,8 +1,8 @@
-"""Makes this node act for its sharing tags, and tells the other processes: R13's effects.
+"""Activates and releases this node's sharing tags and publishes them to other processes (R13).
 
-A tag with an address follows it: whoever moves the virtual IP decides which node acts. Without one
-it waits for `clusterer_shtag_set_active`. What the clusters have decided is on the page within the
-same turn, and a node that has lost its address steps down before anything else is done.
+A tag with an address follows that virtual IP, so whatever moves the IP decides which node is
+active. A tag without one waits for `clusterer_shtag_set_active`. Changes reach the shared page in
+the same loop iteration, and a node that has lost its address steps down before doing anything else.
 """
 
 from __future__ import annotations
@@ -20,11 +20,11 @@ from workers.runtime.child import Child
 from workers.system.kernel_addresses import Address, AddressWatch
 from workers.tables.dialogs import opensips_size
 
-HORIZON_MS: Final = 1_000  # between two looks at what may be forgotten
+HORIZON_MS: Final = 1_000  # interval for publishing the expiry cutoffs
 
 
 class TagWatch:
-    """The sharing tags of all clusters of this node; `clusters` by their clusters' numbers."""
+    """Manages the sharing tags of this node's `clusters`, which are keyed by cluster ID."""
 
     def __init__(self, child: Child, clusters: Mapping[int, Cluster]) -> None:
         page = child.tables.cluster
@@ -40,9 +40,10 @@ class TagWatch:
             for name, tag in member.tags.items()
             if tag.address is not None
         }
-        self._here: dict[str, bool] = {}  # whether a tag's address was, when looked at last
-        self._twice: dict[str, int] = {}  # who acts by a tag's address although it is here
-        self._known: set[int] = set()  # clusters whose tags are as they were before a restart
+        self._here: dict[str, bool] = {}  # whether each tag's address was local at the last check
+        # the peer that is active for a tag whose address is also local
+        self._twice: dict[str, int] = {}
+        self._known: set[int] = set()  # clusters whose tags have been restored after a restart
         self._horizon_at = 0
         self._watch = self._open() if self._addresses else None
 
@@ -50,19 +51,19 @@ class TagWatch:
         try:
             return AddressWatch()
         except OSError as error:
-            # It would be wrong to act, and wrong to stop: the other tags can still be told to.
+            # Neither activate nor exit: tags without an address can still be set by command.
             self._log.error("addresses cannot be watched", reason=error)
             return None
 
     @property
     def fd(self) -> int:
-        """Readable when addresses have changed; -1 when nobody has to know."""
+        """A descriptor that is readable when addresses change, or -1 if none are watched."""
         return -1 if self._watch is None else self._watch.fd
 
     def tick(self, now: int, wall: int) -> bool:
-        """What addresses and clusters have to say, taken to where it has effect.
+        """Update the sharing tags from the local addresses and the clusters, and publish them.
 
-        True when a tag has changed, which the peers are to hear at once.
+        Return True if a tag has changed, which must be announced to the peers at once.
         """
         for number, cluster in self._clusters.items():
             if number not in self._known:
@@ -81,11 +82,11 @@ class TagWatch:
 
     @property
     def are_settled(self) -> bool:
-        """Whether this node has no tag to take over from one that is away, or from nobody."""
+        """True if no tag may need a takeover from an unreachable or absent holder."""
         if self._clusters.keys() - self._known:
             return False
         for cluster in self._clusters.values():
-            heard = cluster.membership.peers  # who says good-bye is forgotten there at once
+            heard = cluster.membership.peers  # a node that sends BYE is marked down there at once
             there = {
                 node
                 for node, link in cluster.links.items()
@@ -100,7 +101,7 @@ class TagWatch:
         return True
 
     def _restore(self, cluster: Cluster) -> None:
-        """Go on under the epochs of the clusterer that was here before, if there was one."""
+        """Restore the tag epochs that an earlier clusterer process left on the shared page."""
         for name in cluster.tags.names:
             tag = name.encode()
             epoch = self._page.epoch(tag)
@@ -112,7 +113,7 @@ class TagWatch:
         for name, address in self._addresses.items():
             here, was_here = watch.table.has(address), self._here.get(name)
             cluster = next((b for b in self._clusters.values() if name in b.tags.names), None)
-            if cluster is None:  # whose nodes the database has yet to name
+            if cluster is None:  # the cluster's nodes have not been loaded from the database yet
                 self._let_go(name, here)
                 continue
             self._here[name] = here
@@ -127,14 +128,14 @@ class TagWatch:
                 cluster.step_down(name, now, wall)
 
     def _compare(self, name: str, address: Address, holder: int, cluster: Cluster) -> None:
-        """Say it when another node acts by an address that is here as well: they were apart."""
+        """Log a warning if a peer is active for an address that is local too (split brain)."""
         other = holder if holder != cluster.settings.node else 0
         if other and self._twice.get(name, 0) != other:
             self._log.warning("address is on two nodes", address=address, tag=name, node=other)
         self._twice[name] = other
 
     def _inherit(self, now: int, wall: int) -> None:
-        """Act for the tags of a node that said good-bye, unless an address moves them."""
+        """Take over the address-less sharing tags of a node that has shut down cleanly."""
         for cluster in self._clusters.values():
             for name in cluster.tags.names:
                 holder = cluster.tags.get(name).holder
@@ -149,7 +150,7 @@ class TagWatch:
             self._page.set_tag(tag, self._page.epoch(tag), False)
 
     def publish(self) -> bool:
-        """Write onto the page what has changed; whether a tag has."""
+        """Write tag and sync states to the shared page; return True if a tag has changed."""
         page, changed = self._page, False
         for number, cluster in self._clusters.items():
             for name in cluster.tags.names:
@@ -164,7 +165,7 @@ class TagWatch:
         return changed
 
     def _publish_horizon(self, wall: int) -> None:
-        """The oldest that any cluster needs, and the longest grace; what form dids may have."""
+        """Publish the most conservative expiry cutoffs of all clusters and the dialog ID format."""
         if self._dialogs is not None:
             links = [link for cluster in self._clusters.values() for link in cluster.links.values()]
             unaware = any(link.next_hop and not link.knows_dids for link in links)
@@ -185,11 +186,11 @@ class TagWatch:
 
 
 def decide(tag: TagState, node: int, here: bool, was_here: bool | None) -> bool | None:
-    """Whether a tag with an address becomes active, or backup; None: it stays as it is.
+    """Return True to activate a tag with an address, False to release it, None for no change.
 
-    An address that comes, or is there when the node starts, makes it active; so does one that is
-    there while nobody has the tag. Whoever was given it meanwhile, by its own address or by a
-    command, keeps it.
+    The tag is activated when its address appears, is present at startup, or is present while no
+    node holds the tag. A node that took the tag meanwhile, by its own address or by command, keeps
+    it.
     """
     acts = tag.holder == node
     if not here:
@@ -200,7 +201,7 @@ def decide(tag: TagState, node: int, here: bool, was_here: bool | None) -> bool 
 
 
 def is_heir(cluster: Cluster, leaver: int, now: int) -> bool:
-    """Whether a node has stopped in good order, and this one is the first of those that go on."""
+    """Return True if `leaver` shut down cleanly and this node has the lowest remaining ID."""
     known = cluster.membership.peers.get(leaver)
     if known is None or known.beat is None or known.heard_at != NEVER or not cluster.enabled:
         return False
@@ -211,7 +212,7 @@ def is_heir(cluster: Cluster, leaver: int, now: int) -> bool:
 
 
 def former_holder(page: ClusterPage, tag: bytes) -> int:
-    """Who had a tag when the page was written: this node, or whoever's epoch it was."""
+    """Return the node that held a tag according to the shared page, or 0 if none."""
     if page.acts(tag):
         return page.node
     claimed_by = page.epoch(tag) & NODE_MASK

@@ -1,4 +1,4 @@
-"""Which nodes and clusters there are: those that this node takes part in, and the peers of each."""
+"""Cluster topology: the clusters that this node belongs to and the peers in each."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from workers.settings.value_types import Endpoint
 
 
 class Topology:
-    """The nodes of all clusters, and this node's part in each."""
+    """The nodes of all configured clusters, and this node's `Cluster` object for each."""
 
     def __init__(
         self, child: Child, bus: Bus, memory: SavedState, wake: Callable[[], None]
@@ -31,21 +31,22 @@ class Topology:
         self.child = child
         self.bus = bus
         self.memory = memory
-        self.wake = wake  # the loop: there is something to do
+        self.wake = wake  # wakes the main loop
         self.clock = HybridClock(child.config.cluster.max_clock_lead_seconds * 1_000)
         self.clusters: dict[int, Cluster] = {}
-        self.listeners: list[Callable[[Cluster], None]] = []  # told of each new cluster
+        self.listeners: list[Callable[[Cluster], None]] = []  # called for each new cluster
         self.stores: list[TableStore] = []
         self.nodes: list[ClusterNode] = []
         self.keys = dict(child.config.cluster.peer_keys)
-        self.switched_off: set[tuple[int, int]] = set()  # (cluster, node), by an operator
+        # (cluster, node) pairs disabled by an operator
+        self.switched_off: set[tuple[int, int]] = set()
         self.strays = StrayMessenger(child, self.clusters)
         if child.config.cluster.anycast:
             self.listeners.append(self.strays.listen)
-        self.ticked_at = 0  # when the clusters last did what was due
+        self.ticked_at = 0  # time of the clusters' last tick
 
     def set_nodes(self, nodes: list[ClusterNode]) -> None:
-        """Take part in the clusters with these nodes, the first time and when they change."""
+        """Apply a node list: create the clusters if needed and update their peers and the bus."""
         self.nodes = nodes
         me = self.child.config.node.id
         urls: dict[int, Endpoint] = {}
@@ -70,7 +71,7 @@ class Topology:
         self.wake()
 
     def peers(self, cluster: int) -> list[ClusterNode]:
-        """The other nodes of a cluster that take part in it."""
+        """Return the enabled peers of a cluster."""
         return [
             each
             for each in self.nodes
@@ -81,12 +82,12 @@ class Topology:
         ]
 
     def node(self, cluster: int, node: int) -> ClusterNode | None:
-        """What is known of a node in a cluster."""
+        """Return a node's definition in a cluster, or None if it is not a member."""
         same = (each for each in self.nodes if (each.cluster, each.node) == (cluster, node))
         return next(same, None)
 
     def kinds(self, cluster: int) -> list[int]:
-        """The kinds of counts that a cluster shares."""
+        """Return the kinds of counts that a cluster shares."""
         config = self.child.config
         member = next(each for each in config.cluster.clusters if each.id == cluster)
         contents = config.contents_of(member)

@@ -1,1 +1,1 @@
-"""The control process: answers operators and monitoring."""
+"""The control process, which serves management commands and monitoring requests."""

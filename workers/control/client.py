@@ -1,6 +1,6 @@
-"""The other end of the control socket: what `sipherd ctl` asks with.
+"""The control socket client that `sipherd ctl` uses.
 
-Scripts ask often, so nothing is imported here that takes long to load.
+Scripts run it often, so this module avoids slow imports.
 """
 
 from __future__ import annotations
@@ -16,26 +16,27 @@ from proxy.errors import ExitStatus, SipherdError
 from workers.tables.runtime_dir import CONTROL_SOCKET, is_in_use
 
 TIMEOUT_S: Final = 60.0
-LOOK_S: Final = 0.5  # between two looks at whether a server that gives no answer lives
-STARTS_S: Final = 10.0  # from the first phone that is served, or an upgrade, to the first command
+LOOK_S: Final = 0.5  # interval between liveness checks while waiting for a response
+# time allowed from the start of SIP service, or an upgrade, until commands are accepted
+STARTS_S: Final = 10.0
 AGAIN_S: Final = 0.02
 READ_BYTES: Final = 1 << 20
 
 
 class NotRunning(SipherdError):
-    """There is no server to ask."""
+    """No server is listening on the control socket."""
 
     exit_status = ExitStatus.NOT_RUNNING
 
 
 class NotAllowed(SipherdError):
-    """The server is another user's."""
+    """Access to the control socket was denied because the server runs as another user."""
 
     exit_status = ExitStatus.NOT_ALLOWED
 
 
 class NoAnswer(SipherdError):
-    """There is a server, and it says nothing."""
+    """The server is running but did not respond in time."""
 
     exit_status = ExitStatus.NO_ANSWER
 
@@ -46,7 +47,7 @@ def ask(
     params: list[Any] | dict[str, Any],
     timeout_s: float = TIMEOUT_S,
 ) -> dict[str, Any]:
-    """The JSON-RPC answer of the server whose runtime folder is `folder`."""
+    """Send a JSON-RPC request to the server in a runtime directory and return the response."""
     request = {"jsonrpc": "2.0", "id": 1, "method": method, "params": params}
     path = folder / CONTROL_SOCKET
     deadline = time.monotonic() + timeout_s
@@ -55,7 +56,8 @@ def ask(
             line = _read_line(server, folder, deadline)
     except (BrokenPipeError, ConnectionResetError):
         line = b""
-    except (TimeoutError, BlockingIOError):  # the latter where nobody takes connections any more
+    # BlockingIOError: the server has stopped accepting connections
+    except (TimeoutError, BlockingIOError):
         raise NoAnswer(_silence(folder, timeout_s)) from None
     except PermissionError:
         raise NotAllowed(f"{path} is another user's: ask as root, or as that user.") from None
@@ -64,14 +66,15 @@ def ask(
             f"no server answers at {path}: {error.strerror}. "
             "Start it, or name its configuration with -c."
         ) from None
-    if not line.endswith(b"\n"):  # no memory for it, say: its log knows
+    # for example, the server ran out of memory; its log has the reason
+    if not line.endswith(b"\n"):
         raise SipherdError("the server ended the connection without a whole answer.")
     answer: dict[str, Any] = json.loads(line)
     return answer
 
 
 def _asked(folder: Path, request: bytes, deadline: float) -> socket.socket:
-    """A connection to a process that takes `request`; one that ends leaves it to the next."""
+    """Connect and send `request`, retrying if the control process exits before taking it."""
     while True:
         server = _connect(folder, min(deadline, time.monotonic() + STARTS_S))
         try:
@@ -87,7 +90,7 @@ def _asked(folder: Path, request: bytes, deadline: float) -> socket.socket:
 
 
 def _read_line(server: socket.socket, folder: Path, deadline: float) -> bytes:
-    """One line, which may take long; TimeoutError when nobody is going to send it."""
+    """Read one line. Raise TimeoutError at the deadline or if the server is frozen."""
     found = bytearray()
     while not found.endswith(b"\n"):
         try:
@@ -103,7 +106,7 @@ def _read_line(server: socket.socket, folder: Path, deadline: float) -> bytes:
 
 
 def _is_frozen(folder: Path) -> bool:
-    from workers.control.health import is_frozen  # only where there is a reason to ask
+    from workers.control.health import is_frozen  # imported lazily to keep startup fast
 
     return is_frozen(folder)
 
@@ -115,7 +118,10 @@ def _silence(folder: Path, timeout_s: float) -> str:
 
 
 def _connect(folder: Path, until: float) -> socket.socket:
-    """A connection; a server that starts serves phones before it takes commands."""
+    """Connect to the control socket, retrying while the server is starting.
+
+    A starting server handles SIP before it accepts commands.
+    """
     while True:
         try:
             return _connect_now(folder)

@@ -1,7 +1,7 @@
-"""Connections that a listening stream socket accepts: bounded in number, and ended by any failure.
+"""A small stream server that limits its connections and closes them on any error.
 
-asyncio's own servers say nothing of a connection that they have no memory for, and may leave it
-open. Here a connection is the socket of one task, which closes it whatever happens.
+asyncio's own servers do not report a connection for which they have no memory, and may leave it
+open. Here each socket belongs to one task, which always closes it.
 """
 
 from __future__ import annotations
@@ -20,11 +20,11 @@ READ_BYTES: Final = 65_536
 
 
 class TooLong(Exception):
-    """What was to end with a mark has none within its limit."""
+    """The delimiter did not arrive within the size limit."""
 
 
 class Stream:
-    """A connection, and what was read of it beyond what was asked for."""
+    """An accepted stream socket with a read buffer."""
 
     def __init__(self, connection: socket.socket) -> None:
         connection.setblocking(False)
@@ -34,7 +34,10 @@ class Stream:
         self._loop = asyncio.get_running_loop()
 
     async def read_until(self, mark: bytes, limit: int) -> bytes:
-        """What comes up to and with `mark`; without it what came before the other side's end."""
+        """Read up to and including the delimiter `mark`, or up to EOF if it never arrives.
+
+        Raise `TooLong` if more than `limit` bytes precede the delimiter.
+        """
         searched = 0
         while (at := self._held.find(mark, searched)) < 0:
             if len(self._held) > limit:
@@ -54,25 +57,28 @@ class Stream:
         return taken
 
     async def read(self) -> bytes:
-        """What comes next, as it comes; empty: the other side has ended."""
+        """Return the next available bytes, or b"" if the peer has closed the connection."""
         if self._held:
             return self._take(len(self._held))
         return await self._loop.sock_recv(self.connection, READ_BYTES)
 
     async def send(self, data: bytes | mmap) -> None:
-        """Send all of `data`, as fast as it is read."""
+        """Send all of `data`, waiting while the peer is slow to read."""
         await self._loop.sock_sendall(self.connection, data)
 
     def hear_no_more(self) -> None:
-        """What has come can still be read; who sends more learns that nobody reads it."""
-        with contextlib.suppress(OSError):  # the other side has gone
+        """Shut down the read side.
+
+        Buffered data stays readable; further writes by the peer fail.
+        """
+        with contextlib.suppress(OSError):  # the peer has already disconnected
             self.connection.shutdown(socket.SHUT_RD)
 
     def close(self) -> None:
-        """End it."""
+        """Unregister the socket from the event loop and close it."""
         number = self.connection.fileno()
         try:
-            if number >= 0:  # whoever gets it next finds nobody waiting for it
+            if number >= 0:  # leave no stale watchers for the next user of this descriptor
                 self._loop.remove_reader(number)
                 self._loop.remove_writer(number)
         finally:
@@ -80,7 +86,7 @@ class Stream:
 
 
 def _host_of(connection: socket.socket) -> str:
-    """The address of the other side; empty on this machine's own sockets, or when it has gone."""
+    """Return the peer's IP address, or "" for a Unix socket or a disconnected peer."""
     with contextlib.suppress(OSError):
         peer = connection.getpeername()
         return peer[0] if isinstance(peer, tuple) else ""
@@ -88,10 +94,10 @@ def _host_of(connection: socket.socket) -> str:
 
 
 class Connections:
-    """What was accepted and is open: at most so many, each with a task that converses.
+    """A limited set of accepted connections, each served by its own task.
 
-    One too many costs the one used longest ago its place: those that say nothing, or do not read
-    what they asked for, must not keep everybody else out.
+    At the limit, the least recently used connection is closed, so that idle clients or clients that
+    do not read their responses cannot lock others out.
     """
 
     def __init__(
@@ -105,16 +111,16 @@ class Connections:
         self._most = most
         self._converse = converse
         self._log = log
-        self._open: dict[Stream, asyncio.Task[None]] = {}  # the one used longest ago first
+        self._open: dict[Stream, asyncio.Task[None]] = {}  # least recently used first
         self._listener: socket.socket | None = None
 
     def listen(self, listener: socket.socket) -> None:
-        """Accept from now on; where the system refused to, from now on again."""
+        """Start accepting connections, or resume after accept() has failed."""
         self._listener = listener
         asyncio.get_running_loop().add_reader(listener, self._accept, listener)
 
     async def finish(self, patience_s: float) -> None:
-        """Listen no more. Who has asked already gets an answer, if that takes no longer."""
+        """Stop listening and wait up to `patience_s` for received requests to be served."""
         if self._listener is not None:
             asyncio.get_running_loop().remove_reader(self._listener)
             while self._accept(self._listener):
@@ -126,35 +132,35 @@ class Connections:
             await asyncio.wait(self._open.values(), timeout=patience_s)
 
     def disown(self) -> None:
-        """In a fork: they are its parent's, whose loop goes on watching them."""
+        """Close the inherited sockets in a forked child. The parent keeps serving them."""
         others = [self._listener] if self._listener is not None else []
         for each in (*others, *(stream.connection for stream in self._open)):
             each.close()
 
     def used(self, stream: Stream) -> None:
-        """Who has just said something keeps its place longest."""
+        """Mark a connection as the most recently used, so that it is evicted last."""
         if task := self._open.pop(stream, None):
             self._open[stream] = task
 
     def unwanted(self, stream: Stream) -> None:
-        """Who is kept waiting on purpose loses its place first."""
+        """Mark a connection that is being delayed on purpose as the first to evict."""
         if task := self._open.pop(stream, None):
             self._open = {stream: task, **self._open}
 
     def hang_up(self) -> None:
-        """End all of them."""
+        """Close all open connections and cancel their tasks."""
         ended, self._open = self._open, {}
         for stream, task in ended.items():
             task.cancel()
             stream.close()
 
     def _accept(self, listener: socket.socket) -> bool:
-        """Whether there was somebody."""
+        """Accept one pending connection. Return False if none was accepted."""
         try:
             connection = accept(listener)
         except (BlockingIOError, InterruptedError, ConnectionAbortedError):
-            return False  # whoever came has gone
-        except (OSError, MemoryError) as error:  # and would be refused at once again
+            return False  # nothing is pending, or the client has already disconnected
+        except (OSError, MemoryError) as error:  # an immediate retry would fail again
             self._log.warning("connection not accepted", of=self._of, reason=repr(error))
             asyncio.get_running_loop().remove_reader(listener)
             return False
@@ -175,7 +181,7 @@ class Connections:
         try:
             await self._converse(stream)
         except (ConnectionError, TimeoutError):
-            pass  # the other side has had enough, or we of it
+            pass  # the peer disconnected or timed out
         except Exception as error:  # noqa: BLE001 - whatever it is, it ends this connection only
             self._log.warning("connection failed", of=self._of, reason=repr(error))
         finally:
@@ -184,15 +190,16 @@ class Connections:
 
 
 def accept(listener: socket.socket) -> socket.socket:
-    """The next connection; nothing of it stays open when there is no memory for its object.
+    """Accept a connection without leaking its descriptor if Python runs out of memory.
 
-    For a process without threads: another could take the number meanwhile.
+    This is safe only in a single-threaded process, because another thread could take the descriptor
+    number meanwhile.
     """
     number = os.dup(listener.fileno())
-    os.close(number)  # the lowest that is free, which is the one that accept(2) takes
+    os.close(number)  # the lowest free descriptor, which accept(2) will use
     try:
         return listener.accept()[0]
     except BaseException:
-        with contextlib.suppress(OSError):  # mostly it has not come to that
+        with contextlib.suppress(OSError):  # usually the descriptor was never opened
             os.close(number)
         raise

@@ -1,4 +1,4 @@
-"""What has happened, in sentences; who is asked about is left out of them."""
+"""English descriptions of history events, omitting the name that was searched for."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ from proxy.shm.history import Event, EventKind
 from workers.control.commands.command import text
 
 CANCELLED: Final = 487
-COMMANDS: Final = b"b2b_"  # that call somebody; a user has a domain
+COMMANDS: Final = b"b2b_"  # prefix of the commands that originate calls; a user would have a domain
 OF_A_REFUSER: Final = {
     PHONE: "the phone called says {said}",
     NO_ANSWER: "nobody answered",
@@ -65,18 +65,18 @@ PLAIN: Final = {
 
 
 class Words:
-    """How what came by the network stands in a sentence: as it is, or marked up."""
+    """A plain-text formatter for the values in an event description. Subclasses add markup."""
 
     def said(self, words: bytes) -> str:
-        """What somebody has said, or is."""
+        """Format text from a SIP message, such as a reason phrase or User-Agent."""
         return text(words)
 
     def name(self, who: bytes) -> str:
-        """Somebody or something that one can ask about."""
+        """Format a searchable name: a phone, gateway or Call-ID."""
         return self.said(who)
 
     def address(self, source: bytes) -> str:
-        """An address with its port; one asks about it without."""
+        """Format an address and port. Searches use the address without the port."""
         return self.said(source)
 
 
@@ -84,7 +84,7 @@ WORDS: Final = Words()
 
 
 def sentence(event: Event, about: bytes, words: Words = WORDS) -> str:
-    """One event as somebody is told it who asks about a phone, an address or a Call-ID."""
+    """Describe an event as seen from `about`, the phone, address or Call-ID searched for."""
     source = words.address(event.source) if event.source else "here"
     if event.kind == EventKind.CALL:
         told = _of_call(event, about, words)
@@ -95,7 +95,7 @@ def sentence(event: Event, about: bytes, words: Words = WORDS) -> str:
         told = PLAIN[EventKind(event.kind)].format(
             source=source, agent=agent, lasting=lasting(event.seconds), node=event.node
         )
-    else:  # of a later version
+    else:  # an event type from a newer version
         told = f"event {event.kind}"
     if event.times > 1:
         told += f", {event.times} times since {clock(event.at_ms // 1_000)}"
@@ -126,7 +126,7 @@ def _of_call(event: Event, about: bytes, words: Words) -> str:
 
 
 def refusal(event: Event, words: Words = WORDS) -> str:
-    """Who has said no, and in whose words."""
+    """Describe which party or check rejected a request, and with what response."""
     said = f'{event.code} "{words.said(event.phrase)}"' if event.phrase else str(event.code)
     if not event.refuser:
         return "the caller gave up" if event.code == CANCELLED else f"ended with {said}"
@@ -141,7 +141,7 @@ def refusal(event: Event, words: Words = WORDS) -> str:
 
 
 def lasting(seconds: int) -> str:
-    """A duration."""
+    """Format a duration in seconds, such as "3 min 20 s"."""
     minutes, seconds = divmod(seconds, 60)
     hours, minutes = divmod(minutes, 60)
     if hours:
@@ -150,7 +150,7 @@ def lasting(seconds: int) -> str:
 
 
 def clock(seconds: int) -> str:
-    """A time of today, or the day as well."""
+    """Format a Unix time as HH:MM, with the date if it is not today."""
     then = time.localtime(seconds)
     is_today = then[:3] == time.localtime()[:3]
     return time.strftime("%H:%M" if is_today else "%Y-%m-%d %H:%M", then)

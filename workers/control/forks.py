@@ -1,4 +1,4 @@
-"""Commands that read much or wait, in forks of the control process: nobody else waits for them."""
+"""Runs slow commands in forks of the control process, so that they block no others."""
 
 from __future__ import annotations
 
@@ -13,23 +13,26 @@ from typing import Final, NoReturn
 from workers.control.connections import Connections
 from workers.runtime.child import Child
 
-MOST: Final = 4  # at a time; the next ones wait for their turn
+MOST: Final = 4  # further commands wait for a free slot
 LONGEST_S: Final = 60.0
-NICENESS: Final = 5  # `/health` goes before them
+NICENESS: Final = 5  # gives `/health` priority over the forks
 
-Answer = bytes | mmap  # megabytes are read as they are sent, and not at once
+Answer = bytes | mmap  # an mmap lets a large result be paged in as it is sent
 
 
 class Forks:
-    """Answers questions in processes that see this one's memory as it is at that moment."""
+    """Runs functions in forked processes, each with a snapshot of this process's memory."""
 
     def __init__(self, child: Child) -> None:
         self._child = child
-        self.strangers: list[Connections] = []  # the parent's: no fork keeps them open
+        self.strangers: list[Connections] = []  # the parent's connections, which each fork closes
         self._turns = asyncio.Semaphore(MOST)
 
     async def ask(self, work: Callable[[], bytes]) -> Answer:
-        """What `work` gives; OSError if that has died, TimeoutError if it takes too long."""
+        """Run `work` in a fork and return its output.
+
+        Raise OSError if the fork dies and TimeoutError if it takes too long.
+        """
         async with self._turns:
             answer = os.memfd_create("answer")
             try:
@@ -44,7 +47,7 @@ class Forks:
                 os.close(answer)
 
     def _work(self, work: Callable[[], bytes], answer: int) -> NoReturn:
-        """In the fork."""
+        """Run `work` in the forked child, write its output to the memfd and exit."""
         status = 1
         try:
             os.nice(NICENESS)
@@ -62,7 +65,7 @@ class Forks:
 
 
 async def _end_of(pid: int) -> int:
-    """How a process has ended; it is made to if nobody waits any more."""
+    """Wait for a child process and return its status. Kill it on timeout or cancellation."""
     loop, ended = asyncio.get_running_loop(), asyncio.Event()
     watch = -1
     try:
@@ -74,6 +77,7 @@ async def _end_of(pid: int) -> int:
         if watch >= 0:
             loop.remove_reader(watch)
             os.close(watch)
-        os.kill(pid, signal.SIGKILL)  # one that has ended is still there for us
+        # safe after exit too: the child is a zombie until it is reaped
+        os.kill(pid, signal.SIGKILL)
         _, status = os.waitpid(pid, 0)
     return status

@@ -1,7 +1,7 @@
-"""Does this node serve, and has it everything? Read from shared memory, so that nobody is asked.
+"""Node health: whether the node is serving and in sync, read from shared memory.
 
-`sipherd health`, `GET /health`, the metrics and `uptime` say the same. It costs no process but the
-one that asks: the answer comes as quickly under overload, and no frozen server can hold it back.
+`sipherd health`, `GET /health`, the metrics and `uptime` all use this check. It involves no process
+but the caller, so it is just as fast under overload and a frozen server cannot block it.
 """
 
 from __future__ import annotations
@@ -25,60 +25,60 @@ if TYPE_CHECKING:
     from workers.tables.shared_files import Tables
 
 FIRST_WORKER_ROW: Final = 16  # of the process table, as in workers/runtime/log_levels.py
-FROZEN_MS: Final = 1_000  # without a sign of life of any worker
-SILENT_MS: Final = 700  # the same where the supervisor gives none either: each does twice a second
-HANGS_MS: Final = 2_000  # without one of a single worker, while others live
-ALONE_MS: Final = 10_000  # without one of the supervisor: a new program takes seconds to load
-MUTE_MS: Final = 5_000  # without a word of the process that knows the other nodes
-LEFT_MS: Final = 10**11  # "heard so long ago" stands for a node that has said good-bye
-# What is being replaced, or was suspended, has to show itself within some looks. They take longer
-# on a machine that is too busy to run us in time.
+FROZEN_MS: Final = 1_000  # time without a heartbeat from any worker
+SILENT_MS: Final = 700  # shorter limit if the supervisor is silent too; all beat twice a second
+HANGS_MS: Final = 2_000  # time without a heartbeat from one worker while others are alive
+ALONE_MS: Final = 10_000  # time without a supervisor heartbeat; an upgrade takes seconds to load
+MUTE_MS: Final = 5_000  # time without a status update from the clusterer
+LEFT_MS: Final = 10**11  # a "last heard" age this large means that the peer left cleanly
+# A process that is being replaced or was suspended must reappear within this many checks. The
+# checks take longer on a machine that is too busy to schedule this process in time.
 LOOKS: Final = 15
 LOOK_S: Final = 0.02
 PATIENCE_S: Final = 1.0
-WATCH_S: Final = 0.05  # between two looks of who waits for a change
+WATCH_S: Final = 0.05  # polling interval when watching for a status change
 STARTS: Final = "the server starts"
 RUNNABLE: Final = b"R"  # states of a process, as in proc(5)
 STOPPED: Final = b"T"
 
 
 class HealthStatus(enum.IntEnum):
-    """What `sipherd health` ends with."""
+    """A node's health, which is also the exit status of `sipherd health`."""
 
     SERVING = 0
     NOT_SERVING = 1
-    NOT_SYNCED = 2  # it serves what it has, and others may have more
-    UNKNOWN = 3  # the question is wrong, or this user may not ask it
+    NOT_SYNCED = 2  # serving, but peers or databases may have data that this node lacks
+    UNKNOWN = 3  # invalid usage, or this user may not read the server's state
 
 
 class Health(NamedTuple):
-    """The answer, and one line that says why."""
+    """The result of a health check: a status and a one-line reason."""
 
     status: HealthStatus
     why: str
 
     @property
     def serves(self) -> bool:
-        """Whether phones are to be sent here."""
+        """True if SIP traffic may be sent to this node."""
         return self.status in (HealthStatus.SERVING, HealthStatus.NOT_SYNCED)
 
 
 class Pages(NamedTuple):
-    """What the answer is read from."""
+    """The shared memory areas that the health check reads."""
 
     slots: ProcessTable
     places: WorkerTable
     storage: Page
-    cluster_status: Page | None  # None: there are no other nodes
+    cluster_status: Page | None  # None if the node is not in a cluster
 
 
 def pages_of(tables: Tables) -> Pages:
-    """The same for a process of the server."""
+    """Return the shared memory areas for a health check from inside a server process."""
     return Pages(tables.slots, tables.places, tables.storage, tables.cluster_status)
 
 
 def judge(pages: Pages, now_ms: int, wall_ms: int) -> Health:
-    """How a server is whose pages these are; `now_ms` is the monotonic clock."""
+    """Evaluate a server's health from its shared memory. `now_ms` is monotonic time."""
     if why := not_serving(pages, now_ms):
         return Health(HealthStatus.NOT_SERVING, f"not serving: {why}")
     if why := not_synced(pages, wall_ms):
@@ -87,12 +87,12 @@ def judge(pages: Pages, now_ms: int, wall_ms: int) -> Health:
 
 
 def judge_now(pages: Pages) -> Health:
-    """The same at this moment."""
+    """Evaluate a server's health from its shared memory at the current time."""
     return judge(pages, monotonic_ms(), wall_ms())
 
 
 def look(folder: Path) -> Health:
-    """How the server is that runs in `folder`, if there is one."""
+    """Check the health of the server in a runtime directory, retrying briefly on failure."""
     until = time.monotonic() + PATIENCE_S
     try:
         if not is_in_use(folder):
@@ -109,7 +109,7 @@ def look(folder: Path) -> Health:
 
 
 def changes(folder: Path) -> Iterator[Health]:
-    """How the server is now, and again whenever its status changes."""
+    """Yield the server's current health, and then again each time its status changes."""
     known = None
     while True:
         found = look(folder)
@@ -124,15 +124,15 @@ def _look_once(folder: Path) -> Health:
         return judge_now(_pages_in(folder))
     except PermissionError:
         raise
-    except (ShmError, OSError):  # its files are not there yet
+    except (ShmError, OSError):  # the shared files do not exist yet
         return Health(HealthStatus.NOT_SERVING, f"not serving: {STARTS}")
 
 
 def is_frozen(folder: Path) -> bool:
-    """Whether the server in `folder` stands still, with the supervisor that would mend that.
+    """Return True if the server is frozen, including the supervisor that would recover it.
 
-    Silence alone says nothing: workers may just have died, or be at a slow policy, and on a busy
-    machine all wait for a processor.
+    Missing heartbeats alone prove nothing: workers may have just crashed or be running a slow
+    policy, and on a busy machine all processes may be waiting for a CPU.
     """
     try:
         pages = _pages_in(folder)
@@ -147,7 +147,7 @@ def is_frozen(folder: Path) -> bool:
 
 
 def _state_of(pid: int) -> bytes:
-    """The kernel's letter for a process; empty where we cannot see it."""
+    """Return a process's state letter from /proc, or b"" if it cannot be read."""
     try:
         return Path(f"/proc/{pid}/stat").read_bytes().rpartition(b") ")[2][:1]
     except OSError:
@@ -155,7 +155,7 @@ def _state_of(pid: int) -> bytes:
 
 
 def is_stopping(folder: Path) -> bool:
-    """Whether the server in `folder` has been told to stop."""
+    """Return True if the server in a runtime directory has been told to stop."""
     try:
         return _pages_in(folder).places.stopping
     except (ShmError, OSError):
@@ -175,11 +175,11 @@ def _pages_in(folder: Path) -> Pages:
     )
 
 
-# -- does it serve ---------------------------------------------------------------------------------
+# -- Serving checks --------------------------------------------------------------------------------
 
 
 def not_serving(pages: Pages, now_ms: int) -> str:
-    """Why nobody should send phones here; empty where they are served."""
+    """Return the reason why the node cannot serve SIP traffic, or "" if it can."""
     if pages.places.stopping:
         return "the server stops"
     silences = _silences(pages, now_ms)
@@ -198,7 +198,7 @@ def not_serving(pages: Pages, now_ms: int) -> str:
 
 
 def not_loaded(pages: Pages) -> str:
-    """Why rows of a database that answers are missing here; empty where none are."""
+    """Return a reason if a reachable database is not loaded yet, otherwise ""."""
     if not _has(pages, "storage"):
         return ""
     storage = _read(pages.storage)
@@ -207,9 +207,10 @@ def not_loaded(pages: Pages) -> str:
 
 
 def _frozen_ms(pages: Pages, now_ms: int) -> int:
-    """For how long all processes have given no sign of life; 0 if that may mean nothing.
+    """Return the time since any worker's last heartbeat, or 0 if below the freeze limit.
 
-    Workers alone may be at a slow policy, all of them at once, for longer.
+    The limit is longer while the supervisor is alive, because all workers may be running a slow
+    policy at once.
     """
     workers_ms = min(_silences(pages, now_ms).values(), default=0)
     supervisor = pages.slots.row(0)
@@ -218,7 +219,7 @@ def _frozen_ms(pages: Pages, now_ms: int) -> int:
 
 
 def _silences(pages: Pages, now_ms: int) -> dict[int, int]:
-    """For how long each worker that serves has given no sign of life, by its place."""
+    """Return the heartbeat age in milliseconds of each serving worker, by worker slot."""
     places, found = pages.places, {}
     for place in range(PLACES):
         if places.ordered(place) is not WorkerCommand.SERVE:
@@ -230,15 +231,18 @@ def _silences(pages: Pages, now_ms: int) -> dict[int, int]:
 
 
 def _has_beaten(row: ProcessRow) -> bool:
-    """Until then the time of its start stands there, by another clock."""
+    """Return True once a process has sent its first heartbeat.
+
+    Until then the heartbeat field holds the start time, which uses a different clock.
+    """
     return row.pid != 0 and row.heartbeat != row.started_at
 
 
-# -- has it everything -----------------------------------------------------------------------------
+# -- Synchronization checks ------------------------------------------------------------------------
 
 
 def not_synced(pages: Pages, wall_ms: int) -> str:
-    """What others may have that this node has not; empty where that is nothing."""
+    """Return the reason why this node may be missing data, or "" if it is in sync."""
     if _has(pages, "storage") and _read(pages.storage).get("away"):
         return "no database answers"
     if pages.cluster_status is None:

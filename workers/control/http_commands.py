@@ -1,8 +1,9 @@
-"""What `[control] http` serves: commands for programs at `/mi`, and the page for people at `/`.
+"""The `[control] http` endpoint: JSON-RPC commands at `/mi` and the status page at `/`.
 
-A web page that somebody here has open may send requests, too. It gets nothing: at `/mi` its browser
-names it in Origin. At `/` no other page may read, show or press anything: names that may lead to us
-by somebody else's DNS are refused, and a button counts only from our own page.
+Any web page open in an operator's browser can send requests here, so both paths are protected.
+`/mi` rejects requests with an Origin header. `/` cannot be read or framed by other pages, rejects
+host names that could be used for DNS rebinding, and accepts a POST only from the status page
+itself.
 """
 
 from __future__ import annotations
@@ -37,7 +38,7 @@ from workers.control.status_page import Page, press
 from workers.runtime.child import Child
 from workers.settings.value_types import Endpoint
 
-Run = Callable[[bytes], Awaitable[Answer]]  # what answers `sipherd ctl`
+Run = Callable[[bytes], Awaitable[Answer]]  # the request handler that also serves `sipherd ctl`
 PATHS: Final = {b"/mi", b"/mi/"}
 PAGE: Final = b"/"
 JSON: Final = "application/json"
@@ -59,7 +60,7 @@ FIELDS: Final = 20
 
 
 class HttpCommands(HttpEndpoint):
-    """Answers commands and shows the page."""
+    """The HTTP endpoint for management commands and the status page."""
 
     events = ("commands are served", "commands not served")
     most = 64
@@ -78,7 +79,7 @@ class HttpCommands(HttpEndpoint):
             self._login = b"Basic " + base64.b64encode(login)
 
     def check(self, request: h11.Request) -> None:
-        """Somebody who may, and no foreign page."""
+        """Reject requests with a wrong path, method or credentials, and cross-site requests."""
         headers = dict(request.headers)
         if path_of(request) == PAGE:
             self._check_browser(request.method, headers)
@@ -106,7 +107,7 @@ class HttpCommands(HttpEndpoint):
             raise HttpRefusal(HTTPStatus.FORBIDDEN, "Only this server's own page has buttons.")
 
     async def answer(self, path: bytes, body: bytes, method: bytes = b"POST") -> HttpReply:
-        """What the command says, nothing to a notification; or the page."""
+        """Return the status page or a command's result. A JSON-RPC notification gets 202."""
         if path == PAGE:
             try:
                 said = parse_qsl(body.decode("utf-8", "replace"), True, max_num_fields=FIELDS)
@@ -139,7 +140,7 @@ class HttpCommands(HttpEndpoint):
 
 
 def _user_in(login: bytes) -> str:
-    """Whom a header names."""
+    """Return the username from a Basic Authorization header, or "" if it is malformed."""
     try:
         plain = base64.b64decode(login.partition(b" ")[2])
     except ValueError:

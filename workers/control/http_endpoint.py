@@ -1,6 +1,6 @@
-"""HTTP as the control process speaks it: one request on a connection, read by h11, and its answer.
+"""The control process's minimal HTTP server: one request per connection, parsed by h11.
 
-Scripts that scrape or ask leave out `Host`, which HTTP/1.1 demands and nobody here needs.
+A missing `Host` header is tolerated although HTTP/1.1 requires it, because scripts often omit it.
 """
 
 from __future__ import annotations
@@ -26,30 +26,30 @@ from workers.settings.value_types import Endpoint
 
 HEADER_BYTES: Final = 16_384
 BODY_BYTES: Final = 1 << 20
-REQUEST_S: Final = 5.0  # for the request to come
+REQUEST_S: Final = 5.0  # time allowed for receiving a request
 PLAIN: Final = "text/plain; charset=utf-8"
 CONTINUE: Final = HTTPStatus.CONTINUE
 GET: Final = (b"GET", b"HEAD")
 HEAD_ENDS: Final = re.compile(rb"\n\r?\n")
 HOST: Final = re.compile(rb"\nhost:", re.IGNORECASE)
-PIECES: Final = 2_048  # of a body
-PAUSE_AFTER: Final = 32  # of them
+PIECES: Final = 2_048  # chunks in one request body
+PAUSE_AFTER: Final = 32  # yield to the event loop after this many chunks
 CHALLENGE: Final = 'Basic realm="sipherd"'
-PENALTY_S: Final = 1.0  # for a wrong password
-PENALTIES: Final = 8  # at a time for one source: until then it tries no other password
+PENALTY_S: Final = 1.0  # delay after a wrong password
+PENALTIES: Final = 8  # concurrent delays per source; at this limit its passwords are not checked
 
-AGAIN_S: Final = 5.0  # until it tries to listen once more
-PAUSE_S: Final = 1.0  # of accepting, when the system refuses to
+AGAIN_S: Final = 5.0  # delay before retrying a failed bind
+PAUSE_S: Final = 1.0  # delay before accepting again after accept() has failed
 BACKLOG: Final = 128
 
 
 async def keep_listening(
     address: Endpoint, connections: Connections, events: tuple[str, str], log: Log
 ) -> None:
-    """Listen, and try again while the address is taken or not here; ends by cancellation.
+    """Listen on `address` until cancelled, retrying while it is in use or unavailable.
 
-    `events` are the log's words for either. None of it is a reason to go without `sipherd ctl`,
-    which the same process answers.
+    `events` holds the log messages for success and failure. A failure is not fatal, because the
+    same process also serves `sipherd ctl`.
     """
     served, not_served = events
     told, listener = "", None
@@ -74,7 +74,7 @@ def _listen(address: Endpoint) -> socket.socket:
 
 
 class HttpReply(NamedTuple):
-    """What is said to a request."""
+    """An HTTP response: status, body, content type and extra headers."""
 
     status: HTTPStatus
     body: Answer
@@ -83,7 +83,7 @@ class HttpReply(NamedTuple):
 
 
 class HttpRefusal(Exception):
-    """A request that gets no further."""
+    """An exception that rejects an HTTP request and carries the error response."""
 
     def __init__(self, status: HTTPStatus, reason: str = "", **headers: str) -> None:
         super().__init__(reason or status.phrase)
@@ -92,7 +92,7 @@ class HttpRefusal(Exception):
 
 
 class WrongPassword(HttpRefusal):
-    """Somebody guesses, or mistypes."""
+    """A 401 response to an HTTP request with wrong credentials."""
 
     def __init__(self, user: str) -> None:
         super().__init__(HTTPStatus.UNAUTHORIZED, WWW_Authenticate=CHALLENGE)
@@ -100,16 +100,18 @@ class WrongPassword(HttpRefusal):
 
 
 def own_names(config: Config) -> tuple[str, ...]:
-    """What this server is called; a reload may bring more."""
+    """Return this server's host name and SIP domains, which a reload may change."""
     return socket.gethostname().lower(), *config.node.domains
 
 
 def check_host(host: bytes, own: Iterable[str]) -> None:
-    """Refuse a name that may lead here by somebody else's DNS: his page could read along.
+    """Reject a Host header that could be used for DNS rebinding.
 
-    Nobody's DNS leads to an address, to a name without a dot, or to those below our own domains.
+    IP addresses, names without a dot and names within the server's own domains are accepted,
+    because no third party's DNS controls them.
     """
-    name = host.decode("ascii", "replace").lower().partition(":")[0]  # nothing of an IPv6 address
+    # an IPv6 literal is cut at its first colon
+    name = host.decode("ascii", "replace").lower().partition(":")[0]
     if "." in name and not any(f".{name}".endswith(f".{each}") for each in own):
         try:
             ipaddress.ip_address(name)
@@ -119,31 +121,31 @@ def check_host(host: bytes, own: Iterable[str]) -> None:
 
 
 class HttpEndpoint(ABC):
-    """An address of the control process; the kinds say what is asked there."""
+    """Base class for the control process's HTTP listeners. Subclasses handle the requests."""
 
-    events: ClassVar[tuple[str, str]]  # the log's words when it is served, and when not
-    most: ClassVar[int]  # connections
-    answer_s: ClassVar[float]  # for the answer to be read
+    events: ClassVar[tuple[str, str]]  # log messages for listening and for failing to listen
+    most: ClassVar[int]
+    answer_s: ClassVar[float]  # time allowed for the client to read the response
 
     def __init__(self, address: Endpoint, log: Log) -> None:
         self._address, self._log = address, log
         self.connections = Connections(str(address), self.most, self.converse, log)
-        self._penalties: Counter[int] = Counter()  # under way, by source
+        self._penalties: Counter[int] = Counter()  # active wrong-password delays, by source
 
     @abstractmethod
     def check(self, request: h11.Request) -> None:
-        """Raise Refused for what is not answered here."""
+        """Raise `HttpRefusal` if this endpoint does not accept the request."""
 
     @abstractmethod
     async def answer(self, path: bytes, body: bytes, method: bytes) -> HttpReply:
-        """The answer to a request that has come whole; of a GET, `body` is its query."""
+        """Return the response to a complete request. For a GET, `body` is the query string."""
 
     async def serve(self) -> None:
-        """Listen as long as the process lives."""
+        """Accept connections for the lifetime of the process."""
         await keep_listening(self._address, self.connections, self.events, self._log)
 
     async def converse(self, stream: Stream) -> None:
-        """One request, one answer."""
+        """Read one HTTP request from a connection and send the response."""
         http = h11.Connection(h11.SERVER, max_incomplete_event_size=HEADER_BYTES)
         has_body = True
         try:
@@ -168,19 +170,20 @@ class HttpEndpoint(ABC):
                 await stream.send(part)
 
     def _check(self, request: h11.Request, stream: Stream) -> None:
-        """Who has just guessed wrongly, many times, is not heard."""
+        """Validate a request, replying 429 to a source with too many recent wrong passwords."""
         is_login = any(name == b"authorization" for name, _ in request.headers)
         if is_login and self._penalties[_network(stream)] >= PENALTIES:
             raise HttpRefusal(HTTPStatus.TOO_MANY_REQUESTS, Retry_After="1")
         self.check(request)
 
     async def _punish(self, stream: Stream, user: str) -> None:
-        """Tell the operator, and have the guesser wait, who is the first to lose his place."""
+        """Log a wrong password, delay the response and mark the connection for eviction."""
         self._log.warning("login refused", source=stream.source, user=user, reason="wrong password")
         source = _network(stream)
         self._penalties[source] += 1
         self.connections.unwanted(stream)
-        # Not with the connection: he can end that by opening others.
+        # Use a timer that outlives the connection, which the client could get evicted by opening
+        # others.
         asyncio.get_running_loop().call_later(PENALTY_S, self._forgive, source)
         await asyncio.sleep(PENALTY_S)
 
@@ -191,12 +194,12 @@ class HttpEndpoint(ABC):
 
 
 def _network(stream: Stream) -> int:
-    """Who counts as one guesser."""
+    """Return the key under which wrong passwords from this connection's source are counted."""
     return source_of(stream.source) if stream.source else 0
 
 
 def path_of(request: h11.Request) -> bytes:
-    """What is asked for; proxies and some monitors write the whole URL (RFC 9112 §3.2.2)."""
+    """Return a request's path, also if the target is an absolute URL (RFC 9112 §3.2.2)."""
     path = request.target.partition(b"?")[0]
     if path.lower().startswith(b"http://"):
         return b"/" + path[len(b"http://") :].partition(b"/")[2]
@@ -204,10 +207,11 @@ def path_of(request: h11.Request) -> bytes:
 
 
 async def _read_request(stream: Stream, http: h11.Connection) -> h11.Request:
-    """The head of a request, with a Host if it came without one."""
+    """Read and parse a request's head, adding an empty Host header if it has none."""
     head = bytearray()
     while not (end := HEAD_ENDS.search(head)) and len(head) <= HEADER_BYTES:
-        if head and head[0] <= ord(" "):  # such as TLS: there may be no line at all
+        # not HTTP (TLS, for example), so no line end may ever arrive
+        if head and head[0] <= ord(" "):
             raise HttpRefusal(HTTPStatus.BAD_REQUEST)
         piece = await stream.read()
         if not piece:
@@ -234,7 +238,7 @@ async def _read_body(stream: Stream, http: h11.Connection) -> bytes:
             if len(body) > BODY_BYTES or pieces > PIECES:
                 raise HttpRefusal(HTTPStatus.REQUEST_ENTITY_TOO_LARGE)
             if pieces % PAUSE_AFTER == 0:
-                await asyncio.sleep(0)  # others have their turn
+                await asyncio.sleep(0)  # let other connections run
         elif event is h11.NEED_DATA:
             if http.they_are_waiting_for_100_continue:
                 going_on = h11.InformationalResponse(status_code=CONTINUE, headers=[])
@@ -246,7 +250,7 @@ async def _read_body(stream: Stream, http: h11.Connection) -> bytes:
 
 
 def _written(http: h11.Connection, answer: HttpReply, has_body: bool) -> Iterator[Answer]:
-    """The parts of a whole answer."""
+    """Serialize an HTTP response into the byte chunks to send."""
     headers = [
         ("Content-Type", answer.kind),
         ("Content-Length", str(len(answer.body))),
@@ -257,6 +261,6 @@ def _written(http: h11.Connection, answer: HttpReply, has_body: bool) -> Iterato
     head = h11.Response(status_code=status, headers=headers, reason=status.phrase)
     yield http.send(head) or b""
     if has_body and answer.body:
-        data: Any = answer.body  # whatever a socket takes
+        data: Any = answer.body  # any buffer that a socket accepts
         yield from http.send_with_data_passthrough(h11.Data(data=data)) or ()
     yield http.send(h11.EndOfMessage()) or b""

@@ -1,4 +1,4 @@
-"""HTML of the status page. What came by the network is text here: `shown` is its only way in."""
+"""HTML building blocks of the status page. All untrusted text must pass through `shown`."""
 
 from __future__ import annotations
 
@@ -57,39 +57,39 @@ pre{text-align:left;font-size:.8rem;white-space:pre-wrap;margin:.4rem 0;color:va
 .past tr.bad td:first-child{box-shadow:none;padding:0}
 .past td:first-child{color:var(--dim);font-size:.875rem}}
 """
-Row = Sequence[str]  # of cells that are HTML
+Row = Sequence[str]  # each cell is HTML
 WIDTH, HEIGHT = 288, 40
-GAP_S: Final = 3 * STEP_S  # without a sample: nobody counted
+GAP_S: Final = 3 * STEP_S  # a longer interval between samples is drawn as a gap
 KINDS: Final = (("Calls", 1, ""), ("Phones", 2, ""), ("Failures", 3, " class=bad"))
-REFUSALS: Final = b"456"  # how their codes begin
+REFUSALS: Final = b"456"  # first digits of failure status codes
 
 
 def shown(value: object) -> str:
-    """Any text as HTML; what would steer a terminal or turn its direction stands as its code."""
+    """Escape a value for HTML, writing control and bidi characters as escape codes."""
     plain = (c if c.isprintable() else c.encode("unicode_escape").decode() for c in str(value))
     return html.escape("".join(plain))
 
 
 def link(about: str, words: str = "") -> str:
-    """The way to all that is known of a phone, a gateway, an address or a call."""
+    """Return a link to the search results for a phone, gateway, address or call."""
     title = f' title="{shown(about)}"' if words else ""
     way = html.escape(urlencode({"q": about}))
     return f'<a{title} href="/?{way}">{shown(words or about)}</a>'
 
 
 class Linked(Words):
-    """Sentences in which everybody who is named is a link."""
+    """An HTML formatter for event sentences that links each name and address."""
 
     def said(self, words: bytes) -> str:
-        """Text."""
+        """Return plain text, escaped for HTML."""
         return shown(text(words))
 
     def name(self, who: bytes) -> str:
-        """A phone, a gateway, a call."""
+        """Return a link for a phone, gateway or call, or "?" if the name is empty."""
         return link(text(who)) if who else "?"
 
     def address(self, source: bytes) -> str:
-        """An address; its port changes too often to ask for it."""
+        """Return a link for an address. The search omits the port, which changes often."""
         return link(text(without_port(source)), text(source))
 
 
@@ -97,12 +97,12 @@ LINKED: Final = Linked()
 
 
 def state_of(state: str, is_good: object) -> str:
-    """A state with its colour."""
+    """Render a state as green text if it is good and red text otherwise."""
     return f"<span class={'good' if is_good else 'bad'}>{shown(state)}</span>"
 
 
 def table(title: str, names: Iterable[str], rows: Sequence[Row], kind: str = "plain") -> str:
-    """A table of cells that are HTML; nothing without any."""
+    """Render a titled table of HTML cells, or "" if there are no rows."""
     if not rows:
         return ""
     head = "".join(f"<th scope=col>{name}" for name in names)
@@ -114,7 +114,7 @@ def table(title: str, names: Iterable[str], rows: Sequence[Row], kind: str = "pl
 
 
 def events(title: str, rows: Iterable[tuple[str, str, bool]]) -> str:
-    """What has happened: when, what, and whether it is a failure."""
+    """Render a table of events given as (time, description, is_failure), or "" if empty."""
     body = "".join(
         f"<tr{' class=bad' * is_bad}><td>{time}<td>{what}" for time, what, is_bad in rows
     )
@@ -124,7 +124,7 @@ def events(title: str, rows: Iterable[tuple[str, str, bool]]) -> str:
 
 
 def form(label: str, method: str = "post", **fields: str) -> str:
-    """A form of one button."""
+    """Render a form with hidden fields and a single button."""
     hidden = "".join(
         f'<input type=hidden name={name} value="{html.escape(value)}">'
         for name, value in fields.items()
@@ -133,7 +133,7 @@ def form(label: str, method: str = "post", **fields: str) -> str:
 
 
 def curves(samples: Sequence[Sample], now: int) -> str:
-    """The last 24 hours as small curves, and the same in words for who sees none."""
+    """Render the last 24 hours as small charts, with captions that give the key numbers."""
     fresh = [each for each in samples if now - DAY_S <= each[0] <= now]
     if not fresh:
         return ""
@@ -153,7 +153,7 @@ def curves(samples: Sequence[Sample], now: int) -> str:
 
 
 def path_of(points: list[tuple[int, int]], most: int) -> str:
-    """A line through points of a second and a value, with a gap where there are none."""
+    """Return an SVG path through (second, value) points, with gaps for missing samples."""
     steps, before = [], -DAY_S
     for second, value in points:
         x = second * WIDTH / DAY_S
@@ -166,7 +166,7 @@ def path_of(points: list[tuple[int, int]], most: int) -> str:
 
 
 def ladder(messages: Sequence[KeptMessage]) -> str:
-    """A column for each side of a call, and a row for each message; nothing without any."""
+    """Render a call's SIP messages as a ladder diagram, or "" if there are none."""
     if not messages:
         return ""
     sides = list(dict.fromkeys(side for each in messages for side in (each.source, each.to)))
@@ -179,7 +179,7 @@ def ladder(messages: Sequence[KeptMessage]) -> str:
 
 
 def step(message: KeptMessage, sides: list[bytes], first_us: int) -> str:
-    """A cell from the middle of one column to that of another."""
+    """Render one message of a ladder diagram as an arrow between two columns."""
     source, to = sides.index(message.source), sides.index(message.to)
     left, right = min(source, to), max(source, to)
     line = message.data.partition(b"\r\n")[0]
@@ -198,7 +198,7 @@ def step(message: KeptMessage, sides: list[bytes], first_us: int) -> str:
 
 
 def moment(at_us: int, first_us: int) -> str:
-    """The first as a time of the day, all others as seconds since."""
+    """Format the first message's time as time of day, and later ones as seconds since then."""
     if at_us == first_us:
         return time.strftime("%H:%M:%S", time.localtime(at_us // 1_000_000))
     return f"+{(at_us - first_us) / 1e6:.3f} s"

@@ -1,8 +1,8 @@
-"""Prometheus metrics, read from shared memory when asked for: the packet path pays nothing.
+"""Prometheus metrics, read from shared memory at scrape time at no cost to the workers.
 
-Every statistic is there under its name in `get_statistics`: `core:rcv_requests` is
-`sipherd_core_rcv_requests_total`, and what is no counter has no `_total`. What has no such name
-follows as rows of tables: a family, its help, and where its samples come from.
+Every statistic of `get_statistics` is exported: `core:rcv_requests` becomes
+`sipherd_core_rcv_requests_total`, and gauges have no `_total`. The other metrics are defined in
+tables of name, help text and value function.
 """
 
 from __future__ import annotations
@@ -58,14 +58,14 @@ from workers.settings.value_types import Endpoint
 from workers.system.kernel_sockets import QUEUES, kernel_name, read_text
 from workers.system.version import VERSION
 
-Value = float | bool | None  # None: there is nothing to say just now
+Value = float | bool | None  # None: no sample at the moment
 Row = dict[str, Any]
 Column = tuple[str, str, Callable[[Row], Value]]
 
 PREFIX: Final = "sipherd"
 NOT_IN_A_NAME: Final = re.compile(r"[^a-zA-Z0-9_]")
 
-# Of one row of `db_status`, `cluster_status` and a cluster's peers.
+# Metrics for one database of `db_status`, one cluster of `cluster_status` and one peer.
 DATABASE: Final[tuple[Column, ...]] = (
     ("up", "Whether the database answers.", lambda row: row["state"] == "up"),
     ("in_use", "Whether the database is written to.", lambda row: row["in_use"]),
@@ -100,7 +100,7 @@ COUNTS: Final = {
 
 
 class GatewayMetrics:
-    """Reads the table that all processes share."""
+    """A collector of per-gateway metrics from the shared gateway state table."""
 
     def __init__(self, child: Child) -> None:
         self._child = child
@@ -108,7 +108,7 @@ class GatewayMetrics:
         self._source = GatewaySource(child.config.node.runtime_dir, child.tables.gateways)
 
     def collect(self) -> Iterator[Metric]:
-        """The families, with a sample for each gateway."""
+        """Yield the gateway metric families, each with one sample per gateway."""
         self._source.look(self._child.config.gateways)
         rows = {
             entry.name: row
@@ -147,7 +147,7 @@ class GatewayMetrics:
         return family
 
     def _capacities(self, rows: dict[str, int]) -> Metric:
-        """Of those that have one: as described, or as an operator has changed it."""
+        """Return the call limits of gateways that have one, including `lb_resize` changes."""
         family = GaugeMetricFamily(
             "sipherd_gateway_capacity", "Calls that a gateway takes.", labels=["gateway"]
         )
@@ -187,7 +187,7 @@ SECOND_US: Final = 1_000_000
 
 
 def messages(slots: ProcessTable) -> Iterator[Metric]:
-    """What came and what left, by its first line."""
+    """Yield counters of received and sent messages, by method and by status code."""
     for way, by_method, by_code in (
         ("received", measures.RECEIVED_METHOD, measures.RECEIVED_CODE),
         ("sent", measures.SENT_METHOD, measures.SENT_CODE),
@@ -213,7 +213,7 @@ def messages(slots: ProcessTable) -> Iterator[Metric]:
 
 
 def times(slots: ProcessTable) -> Iterator[Metric]:
-    """How long messages waited to be read, and until what came of them was sent."""
+    """Yield histograms of queue delay and of total message processing time."""
     waited = HistogramMetricFamily(
         "sipherd_queue_delay_seconds",
         "From when the kernel had a message until a worker read it.",
@@ -231,7 +231,7 @@ def times(slots: ProcessTable) -> Iterator[Metric]:
 
 
 def _histogram(slots: ProcessTable, at: int) -> tuple[list[tuple[str, float]], float]:
-    """Cumulative counts by upper end, and the sum, as the client library wants them."""
+    """Return a histogram's cumulative buckets and sum in prometheus_client's format."""
     buckets: list[tuple[str, float]] = []
     total = 0
     for step, end in enumerate((*(us / SECOND_US for us in measures.STEPS_US), "+Inf")):
@@ -241,7 +241,10 @@ def _histogram(slots: ProcessTable, at: int) -> tuple[list[tuple[str, float]], f
 
 
 def drops(listeners: Iterable[Endpoint]) -> Metric:
-    """Datagrams that the kernel had no room for, or dropped because a worker wanted it to."""
+    """Return the number of datagrams that the kernel dropped, per listener.
+
+    This covers full receive buffers and drops that a worker requested.
+    """
     names = {kernel_name(listener): str(listener) for listener in listeners}
     dropped = dict.fromkeys(names.values(), 0)
     for path in QUEUES:
@@ -259,20 +262,20 @@ def drops(listeners: Iterable[Endpoint]) -> Metric:
 
 
 def drops_in(text: str) -> list[tuple[str, int]]:
-    """(local address, drops) of each socket in /proc/net/udp."""
+    """Parse /proc/net/udp into (local address, drops) for each socket."""
     rows = (line.split() for line in text.splitlines()[1:])
     return [(fields[1], int(fields[-1])) for fields in rows if len(fields) > 12]
 
 
 def metric_name(statistic: str) -> str:
-    """The name of a statistic without the ending of counters; our own group is the prefix."""
+    """Convert a statistic's name to a Prometheus metric name, without the `_total` suffix."""
     group, _, name = statistic.partition(":")
     words = (PREFIX, name) if group == PREFIX else (PREFIX, group, name)
     return NOT_IN_A_NAME.sub("_", "_".join(words))
 
 
 class NodeMetrics(Collector):
-    """Everything that can be said of this node."""
+    """The Prometheus collector for all of this node's metrics."""
 
     def __init__(self, child: Child) -> None:
         self._child = child
@@ -282,11 +285,11 @@ class NodeMetrics(Collector):
         self._registry.register(self)
 
     def text(self) -> bytes:
-        """All metrics in Prometheus' text format."""
+        """Render all metrics in the Prometheus text format."""
         return generate_latest(self._registry)
 
     def collect(self) -> Iterator[Metric]:
-        """The families, read now."""
+        """Read and yield all metric families."""
         yield from self._counted()
         yield from messages(self._child.tables.slots)
         yield from times(self._child.tables.slots)
@@ -302,7 +305,7 @@ class NodeMetrics(Collector):
         yield _gauge("build_info", "Which program this is.", [(build, 1)])
 
     def describe(self) -> Iterable[Metric]:
-        """Nothing before it is asked for: reading takes time."""
+        """Return no descriptions, so that registering the collector does not run a collection."""
         return []
 
     def _counted(self) -> Iterator[Metric]:
@@ -312,7 +315,7 @@ class NodeMetrics(Collector):
             yield family(metric_name(name), about, value=value)
 
     def _health(self) -> Iterator[Metric]:
-        """What `sipherd health` says."""
+        """Yield the result of `sipherd health` as gauges."""
         status = judge_now(pages_of(self._child.tables)).status
         serves = status is not HealthStatus.NOT_SERVING
         yield _gauge("serving", "Whether phones are to be sent to this node.", [({}, serves)])
@@ -348,7 +351,7 @@ class NodeMetrics(Collector):
         yield _gauge("configuration_edition", "The edition that holds.", [({}, holds)])
 
     def _workers(self) -> Iterator[Metric]:
-        """By generation: how many there are, and what those have under way that drain."""
+        """Yield the number of workers and of calls still draining, per worker generation."""
         places = self._child.tables.places
         generations = Counter(places.generation(place) for place in places.at_work())
         calls = Counter(dict.fromkeys(generations, 0))
@@ -367,7 +370,8 @@ class NodeMetrics(Collector):
         if table is None:
             return
         sizes = {name.encode(): 0 for name in (*settings.profiles, *settings.profiles_no_value)}
-        for key, own, others in table.counts(b"", int(time.time())):  # one walk, however many
+        # a single scan covers all profiles
+        for key, own, others in table.counts(b"", int(time.time())):
             name = key.partition(b"\0")[0]
             sizes[name] = sizes.get(name, 0) + own + others
         samples = [({"profile": name.decode()}, size) for name, size in sizes.items()]
@@ -426,16 +430,16 @@ HEALTH: Final = b"/health"
 READING: Final = {
     METRICS: (b"GET", b"HEAD"),
     HEALTH: (b"GET", b"HEAD", b"OPTIONS"),
-    b"/": (b"OPTIONS",),  # HAProxy's `option httpchk` asks whether there is anything at all
+    b"/": (b"OPTIONS",),  # the default request of HAProxy's `option httpchk`
 }
 CONTENT_TYPE: Final = "text/plain; version=0.0.4; charset=utf-8"
 
 
 class MetricsEndpoint(HttpEndpoint):
-    """Answers scrapers; `clock` says how old what was rendered is.
+    """The HTTP endpoint for `/metrics` and `/health`.
 
-    Whoever is slow, sends too much or comes too often is cut off; what is rendered is good for a
-    second, so that asking often costs little.
+    Clients that are slow, send too much or open too many connections are disconnected. Rendered
+    metrics are cached for one second, measured by `clock`, so frequent scrapes are cheap.
     """
 
     events = ("metrics are served", "metrics not served")
@@ -459,7 +463,7 @@ class MetricsEndpoint(HttpEndpoint):
         self._rendered_at = float("-inf")
 
     def check(self, request: h11.Request) -> None:
-        """There is nothing but to read."""
+        """Accept only read requests for the metrics and health paths."""
         if request.method not in READING.get(path_of(request), ()):
             raise HttpRefusal(HTTPStatus.NOT_FOUND, "There are /metrics and /health here, by GET.")
         if path_of(request) == METRICS:
@@ -467,7 +471,7 @@ class MetricsEndpoint(HttpEndpoint):
             check_host(host, own_names(self._child.config))
 
     async def answer(self, path: bytes, body: bytes = b"", method: bytes = b"GET") -> HttpReply:
-        """What there is to read."""
+        """Return the metrics for `/metrics`, and the health status for the other paths."""
         if path != METRICS:
             health = judge_now(self._pages)
             status = HTTPStatus.OK if health.serves else HTTPStatus.SERVICE_UNAVAILABLE

@@ -1,4 +1,4 @@
-"""Numbers as people write them: 030 555100, +49 30 555100 and 555100 may be one phone."""
+"""Fuzzy phone number matching: 030 555100, +49 30 555100 and 555100 may be one number."""
 
 from __future__ import annotations
 
@@ -9,12 +9,12 @@ from typing import Final
 from proxy.shm.event_ring import stem
 
 WRITTEN: Final = re.compile(r"\+?[\d\s()/.\-]+")
-SHORTEST: Final = 3  # of what is asked for
-ALIKE: Final = 6  # digits that have to be the same where a phone has fewer than was asked for
+SHORTEST: Final = 3  # minimum digits in a search term
+ALIKE: Final = 6  # minimum digits that must match if the username is shorter than the search term
 
 
 def digits_of(written: str) -> str:
-    """The digits of a number without what stands for a country; empty: it is none."""
+    """Return a phone number's digits without leading zeros, or "" if it is not a number."""
     if not WRITTEN.fullmatch(written):
         return ""
     try:
@@ -26,7 +26,7 @@ def digits_of(written: str) -> str:
 
 
 def is_meant(name: bytes, digits: str) -> bool:
-    """Whether somebody who writes these digits may mean user@domain."""
+    """Return True if the user part of user@domain matches the digits searched for."""
     user = stem(name)
     if not user.isdigit():
         return False

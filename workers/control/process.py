@@ -1,7 +1,7 @@
-"""The control process: JSON-RPC 2.0 over a unix stream socket, one JSON text per line.
+"""The control process: JSON-RPC 2.0 over a Unix stream socket, one message per line.
 
-It shares nothing with the packet path but the tables: a slow or hostile operator's script can at
-most keep this process busy.
+It shares only the tables with the SIP workers, so a slow or hostile script can at worst keep this
+process busy.
 """
 
 from __future__ import annotations
@@ -32,19 +32,19 @@ if TYPE_CHECKING:
 LINE_BYTES: Final = 1 << 20
 CONNECTIONS: Final = 64
 BACKLOG: Final = 100
-BATCH: Final = 100  # requests in one line
-QUICK_BYTES: Final = 4_096  # of a line that is read here, and not in a fork
+BATCH: Final = 100  # requests in one JSON-RPC batch
+QUICK_BYTES: Final = 4_096  # longer request lines are parsed in a fork
 SHOWN_BYTES: Final = 80
-ANSWER_BYTES: Final = 64 << 20  # of a batch, before it is given up
+ANSWER_BYTES: Final = 64 << 20  # a batch is aborted once its responses exceed this size
 IDLE_S: Final = 300.0
-LAST_ANSWERS_S: Final = 2.0  # for those who had asked when this process was to end
+LAST_ANSWERS_S: Final = 2.0  # time to finish pending requests at shutdown
 PARSE_ERROR: Final = -32_700
 INVALID_REQUEST: Final = -32_600
 INTERNAL_ERROR: Final = -32_603
 
 
 def run(child: Child) -> int:
-    """Serve until asked to stop."""
+    """Run the control process until it is told to stop, and return the exit status."""
     asyncio.run(_serve(child))
     return 0
 
@@ -61,7 +61,7 @@ async def _serve(child: Child) -> None:
         bell = Bell(child.bell)
 
         def look() -> None:
-            """There may be another revision."""
+            """Handle a wake-up, which may signal a new configuration revision."""
             bell.hear()
             child.beat()
 
@@ -74,8 +74,9 @@ async def _serve(child: Child) -> None:
                 await asyncio.wait_for(stop.wait(), child.rest_s)
             for _, task in serving:
                 if task.done():
-                    task.result()  # raises: whoever replaces this process serves them again
-        # Nobody finds this process any more but those whom `finish` takes in; `ctl` tries again.
+                    task.result()  # re-raise, so that the restarted process listens again
+        # From here on only connections that `Connections.finish` accepts are served; `sipherd ctl`
+        # retries.
         child.config.node.runtime_dir.joinpath(CONTROL_SOCKET).unlink(missing_ok=True)
         for _, task in serving:
             task.cancel()
@@ -86,11 +87,11 @@ async def _serve(child: Child) -> None:
 def _serve_http(
     child: Child, endpoint: ControlEndpoint
 ) -> list[tuple[HttpEndpoint, asyncio.Task[None]]]:
-    """Begin to answer scrapers and OpenSIPS' tools, if there are to be any."""
+    """Start the configured HTTP endpoints for metrics and management commands."""
     found: list[HttpEndpoint] = []
     metrics, commands = child.config.metrics.listen, child.config.control.http
     if metrics is not None:
-        # prometheus-client and h11: only here, and only where they are used
+        # import prometheus-client and h11 only if they are needed
         from workers.control.metrics import MetricsEndpoint
 
         found.append(MetricsEndpoint(child, metrics, endpoint.forks))
@@ -106,7 +107,7 @@ def _serve_http(
 
 
 def _listen(folder: Path) -> socket.socket:
-    """The listening socket; bound by way of /proc, as paths of sockets are short by law."""
+    """Create the control socket, binding through /proc to avoid the path length limit."""
     listener = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
     directory = -1
     try:
@@ -127,7 +128,7 @@ def _listen(folder: Path) -> socket.socket:
 
 
 class ControlEndpoint:
-    """Answers requests on any number of connections."""
+    """The JSON-RPC server that runs management commands for all connections."""
 
     def __init__(self, child: Child) -> None:
         self._child = child
@@ -140,15 +141,15 @@ class ControlEndpoint:
         child.prepare = lambda _: self.commands.begin_anew
 
     def callback_failed(self, loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
-        """End all connections: whom a callback should have woken would wait for ever."""
+        """Log a failed event loop callback and close all connections, which might hang."""
         self._log.callback_failed(loop, context)
         self.connections.hang_up()
 
     async def converse(self, stream: Stream) -> None:
-        """Answer line by line until the other side has had enough."""
+        """Respond to request lines until the client disconnects or times out."""
         line = b"\n"
-        while line.endswith(b"\n"):  # a last line without its end is answered as well
-            await asyncio.sleep(0)  # whoever says much at a time leaves others their turn
+        while line.endswith(b"\n"):  # a final line without a newline is handled too
+            await asyncio.sleep(0)  # let other connections run between pipelined requests
             try:
                 async with asyncio.timeout(IDLE_S):
                     line = await stream.read_until(b"\n", LINE_BYTES)
@@ -161,7 +162,7 @@ class ControlEndpoint:
                     await stream.send(answer)
 
     async def answer(self, line: bytes) -> Answer:
-        """The answer to one line; empty for a notification or an empty line."""
+        """Return the response to a request line, or b"" for a notification or blank line."""
         if self._is_quick(line):
             return self._answer(line)
         try:
@@ -172,7 +173,7 @@ class ControlEndpoint:
             return _line(_error(_id_in(line), INTERNAL_ERROR, f"Internal error: {reason}"))
 
     def _is_quick(self, line: bytes) -> bool:
-        """Whether others can wait until this is read and answered."""
+        """Return True if a request is cheap enough to handle without forking."""
         if len(line) > QUICK_BYTES:
             return False
         try:
@@ -188,7 +189,7 @@ class ControlEndpoint:
             return b""
         try:
             request = orjson.loads(line)
-        except orjson.JSONDecodeError as error:  # or no memory for it
+        except orjson.JSONDecodeError as error:  # also raised when out of memory
             self._log.warning("request unreadable", reason=str(error))
             return _line(_error(None, PARSE_ERROR, "Parse error"))
         if not isinstance(request, list):
@@ -208,7 +209,7 @@ class ControlEndpoint:
         return b"[" + b",".join(answers) + b"]\n" if answers else b""
 
     def _answer_one(self, request: Any) -> bytes:
-        """What a command gives, or why it gives nothing; empty for a notification."""
+        """Run one JSON-RPC request and return its response, or b"" for a notification."""
         if not _is_request(request):
             return _line(_error(None, INVALID_REQUEST, "Invalid Request"))
         number = request.get("id")
@@ -239,7 +240,7 @@ def _is_request(request: Any) -> bool:
 
 
 def _id_in(line: bytes) -> Any:
-    """What a request is called that got no answer."""
+    """Return the JSON-RPC id in a request line, or None if it has none."""
     with contextlib.suppress(orjson.JSONDecodeError):
         request = orjson.loads(line)
         return request.get("id") if isinstance(request, dict) else None

@@ -1,4 +1,4 @@
-"""`sipherd reload`: has a server read its files anew, and waits for what comes of it."""
+"""`sipherd reload`: makes a server reload its configuration and waits for the result."""
 
 from __future__ import annotations
 
@@ -15,12 +15,12 @@ from workers.control.client import NoAnswer, NotAllowed, NotRunning
 from workers.runtime.reload_outcome import RELOADS, ReloadOutcome
 from workers.tables.runtime_dir import is_in_use, owner_of
 
-PATIENCE_S: Final = 60.0  # a trial may take 30, and new workers 10 more
+PATIENCE_S: Final = 60.0  # the trial run may take 30 s, and starting new workers another 10 s
 LOOK_S: Final = 0.02
 
 
 def reload(folder: Path, patience_s: float = PATIENCE_S) -> ReloadOutcome:
-    """What has come of it; an error says why nothing has."""
+    """Send SIGHUP to the server and return the outcome. Raise an error if none arrives."""
     try:
         pid = owner_of(folder)
         if not pid:
@@ -30,7 +30,7 @@ def reload(folder: Path, patience_s: float = PATIENCE_S) -> ReloadOutcome:
         os.kill(pid, signal.SIGHUP)
     except PermissionError:
         raise NotAllowed(f"{folder} is another user's: ask as root, or as that user") from None
-    except ShmError:  # as a version before ours leaves it
+    except ShmError:  # the server is an older version without this page
         raise SipherdError(
             f"the running server does not say what comes of it: `kill -HUP {pid}`, and see its log"
         ) from None

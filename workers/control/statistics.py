@@ -1,4 +1,4 @@
-"""Statistics under OpenSIPS' names: the shared counters, and what can be derived when asked."""
+"""Statistics under their OpenSIPS names: shared counters and values derived on demand."""
 
 from __future__ import annotations
 
@@ -24,10 +24,10 @@ INCREMENTAL: Final = "incremental"
 NON_INCREMENTAL: Final = "non-incremental"
 ALL: Final = "all"
 PRIVATE_MEMORY: Final = "pkmem:"
-OWN: Final = "policy:"  # before what the policy counts
+OWN: Final = "policy:"  # prefix of the counters that the policy defines
 KIB: Final = 1_024
 
-# Statistics that are read from tables and settings when somebody asks, and what each tells.
+# Statistics computed on demand from tables and settings, with their descriptions.
 DERIVED: Final = {
     "core:timestamp": "Seconds since the start.",
     "core:slow_messages": "Messages that took more than 100 ms until what came of them was sent.",
@@ -64,12 +64,12 @@ COUNTING: Final = {"core:slow_messages", "dns:dns_total_queries"}
 
 @cache
 def meanings() -> dict[str, str]:
-    """What each statistic tells."""
+    """Return the description of every statistic, by name."""
     return {**dict(_counter_texts()), **DERIVED}
 
 
 def _counter_texts() -> Iterator[tuple[str, str]]:
-    """Each counter by its name, and the text below it."""
+    """Yield each counter's name and docstring, parsed from the counters module's source."""
     body = ast.parse(inspect.getsource(counters)).body
     for node, below in zip(body, [*body[1:], None], strict=True):
         if isinstance(node, ast.AnnAssign) and isinstance(node.value, ast.Call):
@@ -80,26 +80,26 @@ def _counter_texts() -> Iterator[tuple[str, str]]:
 
 
 class Statistics:
-    """Reads, lists and resets the statistics of the node."""
+    """Reads, lists and resets the node's statistics."""
 
     def __init__(self, child: Child) -> None:
         self._child = child
         self._slots = child.tables.slots
 
     def values(self, wanted: list[str]) -> dict[str, int]:
-        """The statistics that `wanted` names: "all", "group:", "group:name" or "name"."""
+        """Return the statistics that match `wanted`: "all", "group:", "group:name" or "name"."""
         every = {**self.of_node(), **self._private_memory(wanted)}
         return {name: value for name, value in every.items() if _is_wanted(name, wanted)}
 
     def kinds(self, wanted: list[str]) -> dict[str, str]:
-        """Whether each statistic only ever counts up."""
+        """Return "incremental" or "non-incremental" for each matching statistic."""
         return {
             name: INCREMENTAL if only_counts_up(name) else NON_INCREMENTAL
             for name in self.values(wanted)
         }
 
     def reset(self, wanted: list[str]) -> bool:
-        """Count from zero again; False when `wanted` names nothing."""
+        """Reset the matching counters to zero. Return False if no statistic matches."""
         found = [column for name, column in counters.BY_NAME.items() if _is_wanted(name, wanted)]
         for column in found:
             if column not in counters.GAUGES:
@@ -111,7 +111,7 @@ class Statistics:
         return bool(found or self.values(wanted))
 
     def of_node(self) -> dict[str, int]:
-        """All but those of a single process."""
+        """Return all node-wide statistics, which excludes per-process memory."""
         counted = {name: self._slots.total(at) for name, at in counters.BY_NAME.items()}
         own = {f"{OWN}{name}": value for name, value in self._figures().values().items()}
         values = {**counted, **self._derived(), **own}
@@ -119,7 +119,7 @@ class Statistics:
         return dict(sorted(values.items(), key=lambda item: order.index(item[0].partition(":")[0])))
 
     def _figures(self) -> Figures:
-        """What the policy counts."""
+        """Return the counters that the policy defines."""
         return Figures(self._child.tables.figures, self._child.config.metrics.counters)
 
     def _derived(self) -> dict[str, int]:
@@ -147,7 +147,7 @@ class Statistics:
         }
 
     def _slow_messages(self) -> int:
-        """Those in the steps of each histogram that are beyond the limit."""
+        """Count the messages in the latency histogram buckets above the slow threshold."""
         first = measures.STEPS_US.index(measures.SLOW_US) + 1
         return sum(
             self._slots.total(measures.TAKEN + kind * measures.HISTOGRAM + step)
@@ -156,7 +156,7 @@ class Statistics:
         )
 
     def _private_memory(self, wanted: list[str]) -> dict[str, int]:
-        """Of each process, if somebody asks for it."""
+        """Return per-process memory statistics, but only if `wanted` could match them."""
         asked = (ALL, PRIVATE_MEMORY, *"0123456789")
         if not any(each.startswith(asked) for each in wanted):
             return {}
@@ -167,13 +167,13 @@ class Statistics:
         }
 
     def _waiting(self) -> int:
-        """What lies in the inboxes of all workers."""
+        """Return the total bytes queued in the inboxes of all workers."""
         child = self._child
         at_work = child.tables.places.at_work()
         return sum(inbox_of(child, place).used_bytes for place in at_work)
 
     def _dialogs(self) -> dict[str, int]:
-        """What the dialog table itself says: gauges that no death can set astray."""
+        """Return dialog gauges, read from the table itself so that a crash cannot skew them."""
         table, watchers = self._child.tables.dialogs, self._child.tables.subscriptions
         if table is None or watchers is None:
             return {}
@@ -186,7 +186,7 @@ class Statistics:
         }
 
     def _nodes(self) -> dict[str, int]:
-        """How many other nodes there are, over all clusters."""
+        """Count the peer nodes of all clusters: total, up and down."""
         page = self._child.tables.cluster_status
         if page is None:
             return {}
@@ -206,7 +206,7 @@ def _is_wanted(name: str, wanted: list[str]) -> bool:
 
 
 def only_counts_up(name: str) -> bool:
-    """Whether a statistic is no gauge."""
+    """Return True if a statistic is a monotonic counter rather than a gauge."""
     column = counters.BY_NAME.get(name)
     if column is None:
         return name in COUNTING or name.startswith(OWN)
@@ -214,14 +214,14 @@ def only_counts_up(name: str) -> bool:
 
 
 def private_memory(pid: int) -> dict[str, int]:
-    """What a process has for itself, in OpenSIPS' words; nothing if it has ended."""
+    """Return a process's memory use under the OpenSIPS pkmem names, or {} if it has exited."""
     lines = (line.partition(":") for line in read_text(Path(f"/proc/{pid}/status")).splitlines())
     sizes = {
         name: int(size.split()[0]) * KIB
         for name, _, size in lines
         if name.startswith(("Vm", "Rss"))
     }
-    if "VmData" not in sizes:  # its number is there until the supervisor has noted its end
+    if "VmData" not in sizes:  # a zombie keeps its PID until the supervisor reaps it
         return {}
     try:
         bound, _ = resource.prlimit(pid, resource.RLIMIT_DATA)
@@ -235,7 +235,7 @@ def private_memory(pid: int) -> dict[str, int]:
         "total_size": total,
         "used_size": sizes["RssAnon"] + sizes["VmSwap"],
         "real_used_size": reserved,
-        # The kernel knows the most of everything: what is shared only grows.
+        # The kernel tracks only the peak of total memory; the shared part never shrinks.
         "max_used_size": reserved + sizes["VmPeak"] - sizes["VmSize"],
         "free_size": max(0, total - reserved),
         "fragments": 0,

@@ -1,6 +1,7 @@
-"""The page for people: what is wrong, one phone's past and present, gateways, limits, nodes.
+"""The HTML status page: current problems, phone history, gateways, limits and nodes.
 
-It is whole when it leaves the server: a search is a link, and a text browser shows all of it.
+It is rendered entirely on the server, so every search has a URL and the page works in a text
+browser.
 """
 
 from __future__ import annotations
@@ -31,32 +32,33 @@ from workers.system.version import VERSION
 from workers.tables.runtime_dir import DAY, MESSAGES
 
 EVENTS: Final = 60
-FAILURES: Final = 12  # of different kinds
-LOOKED_AT: Final = 3_000  # failures, or calls
-REFUSED: Final = 3  # so many calls one after the other may be no chance
+FAILURES: Final = 12  # distinct causes of failure to show
+LOOKED_AT: Final = 3_000  # recent failures or calls to scan
+REFUSED: Final = 3  # consecutive rejected calls that indicate a gateway problem
 HOUR_MS: Final = 3_600_000
-MOST: Final = 200  # messages of a call
-VALUES: Final = 20  # of a profile, those with the most calls
+MOST: Final = 200  # per call
+VALUES: Final = 20  # per profile; the values with the most calls are shown
 PHONES: Final = 500
 GATEWAYS: Final = 100
-DOTS: Final = {THERE: "good", ASLEEP: "wait", AWAY: "dim"}  # all others are bad
+# CSS class by phone state; any other state is "bad"
+DOTS: Final = {THERE: "good", ASLEEP: "wait", AWAY: "dim"}
 
 
 class Page:
-    """One page, as it was at the moment when it was asked for."""
+    """One rendering of the status page, showing the state at the time of the request."""
 
     def __init__(self, child: Child, commands: Commands, health: Health) -> None:
         self._child = child
         self._commands = commands
         self._health = health
-        self._changes = child.config.control.changes  # whether there are buttons
+        self._changes = child.config.control.changes  # whether action buttons are shown
         self._past = Past(child)
         self._history = self._past.known()
         self._now = int(time.time())
         self._refusals = refusing(self._history, self._now * 1_000)
 
     def render(self, fields: Mapping[str, str]) -> bytes:
-        """The whole page: of somebody who is asked for, of all phones, or of the server."""
+        """Render the page: a confirmation, search results, the phone list or the overview."""
         query = fields.get("q", "").strip()
         gateways = self._ask("gateway_list").get("Gateways", [])
         if self._changes and ("end" in fields or "gateway" in fields):
@@ -83,7 +85,7 @@ class Page:
         return "\n".join(filter(None, parts)).encode()
 
     def _ask(self, name: str, *params: Any) -> dict[str, Any]:
-        """What a command gives; nothing where it does not apply."""
+        """Run a management command and return its result, or {} if it fails."""
         with suppress(CommandError):
             found = self._commands.call(name, list(params))
             return found if isinstance(found, dict) else {"": found}
@@ -98,7 +100,7 @@ class Page:
             f"<span>up {lasting(self._now - since)}</span></nav>"
         )
 
-    # -- one sentence -----------------------------------------------------------------------------
+    # -- Headline ---------------------------------------------------------------------------------
 
     def _headline(self, gateways: list[dict[str, Any]]) -> str:
         troubles = [] if self._health.status == 0 else [self._health.why]
@@ -114,7 +116,7 @@ class Page:
         first, *others = (shown(each[:1].upper() + each[1:]) for each in troubles)
         return f"<h1 class=bad>{first}.{''.join(f' <small>{one}.</small>' for one in others)}</h1>"
 
-    # -- the server -------------------------------------------------------------------------------
+    # -- Overview ---------------------------------------------------------------------------------
 
     def _overview(self, gateways: list[dict[str, Any]]) -> str:
         samples = samples_in(self._child.config.node.runtime_dir / DAY)
@@ -130,7 +132,7 @@ class Page:
         )
 
     def _failures(self) -> Iterator[tuple[str, str, bool]]:
-        """The last failures; of those with one cause the last, and how many there were."""
+        """Yield the latest failure for each cause, with the number of similar failures."""
         found = list(islice(self._history.latest(Thread.FAILURES), LOOKED_AT))
         found = [each for each in found if each.last_ms > (self._now - DAY_S) * 1_000]
         causes: dict[object, list[Event]] = {}
@@ -144,7 +146,7 @@ class Page:
             yield time_of, said + more, is_bad
 
     def _event(self, event: Event, about: bytes) -> tuple[str, str, bool]:
-        """A row; the time of a call leads to all that is known of it."""
+        """Return an event's (time, description, is_failure). A call's time links to the call."""
         moment = clock(event.last_ms // 1_000)
         if event.call_id and event.call_id != about:
             moment = link(text(event.call_id), moment)
@@ -160,7 +162,8 @@ class Page:
             button = ""
             if self._changes:
                 label, to = ("Switch off", "0") if each["enabled"] else ("Switch on", "1")
-                method = "get" if each["enabled"] else "post"  # the former asks first
+                # disabling asks for confirmation first
+                method = "get" if each["enabled"] else "post"
                 button = markup.form(label, method, gateway=name, to=to)
             rows.append((link(name), state_of(state, state == "up"), calls, ratio, button))
         more = len(gateways) - len(rows)
@@ -190,7 +193,8 @@ class Page:
         rows = [
             (shown(name), state_of(state, state == COMPLETE))
             for cluster in self._ask("cluster_status").get("Clusters", [])
-            for name, state in cluster.get("nodes", {}).items()  # an older clusterer tells none
+            # an older clusterer does not report this
+            for name, state in cluster.get("nodes", {}).items()
         ]
         return table("Other nodes", ("Node", "State"), rows)
 
@@ -201,7 +205,7 @@ class Page:
         ]
         return table("Databases", ("Number", "State"), rows)
 
-    # -- all phones -------------------------------------------------------------------------------
+    # -- Phone list -------------------------------------------------------------------------------
 
     def _phones(self, part: str) -> str:
         found = self._ask("phone_list", part, PHONES)
@@ -228,7 +232,7 @@ class Page:
             f"{table('', ('State', 'Phone', 'Since', 'From', 'Model'), rows)}{more}"
         )
 
-    # -- one phone, gateway, address or call ------------------------------------------------------
+    # -- Search results for a phone, gateway, address or call -------------------------------------
 
     def _about(self, query: str, gateways: list[dict[str, Any]]) -> str:
         names = self._past.meant(query)
@@ -262,14 +266,14 @@ class Page:
         )
 
     def _messages(self, call_id: bytes) -> list[KeptMessage]:
-        """Those of a call, as far as a trace has copied them."""
+        """Return the SIP messages of a call that a trace has captured."""
         with suppress(ShmError, OSError):
             kept = KeptMessages.join(str(self._child.config.node.runtime_dir / MESSAGES))
             return kept.of_call(call_id, MOST)
         return []
 
     def _by_gateway(self, name: bytes, states: list[Event]) -> list[Event]:
-        """The last calls that went to a gateway, and when it was down."""
+        """Return a gateway's most recent calls, merged with its up and down events."""
         threads = (Thread.CARRIED, Thread.FAILURES)
         calls = [
             each
@@ -277,7 +281,8 @@ class Page:
             for each in islice(self._history.latest(thread), LOOKED_AT)
             if each.kind == EventKind.CALL and name in each.gateways.split()
         ]
-        found = dict.fromkeys((*states, *calls))  # each once, those of one moment in their order
+        # remove duplicates but keep the order of simultaneous events
+        found = dict.fromkeys((*states, *calls))
         return sorted(found, key=lambda each: -each.last_ms)[:EVENTS]
 
     def _contact(self, contact: dict[str, Any]) -> str:
@@ -301,10 +306,10 @@ class Page:
 
 
 def refusing(history: History, now_ms: int) -> dict[str, str]:
-    """Gateways that are up and bring no call to anybody: by name, what has become of all lately."""
+    """Return the gateways that have rejected all their recent calls, each with a description."""
     carried = list(islice(history.latest(Thread.CARRIED), LOOKED_AT))
     since = now_ms - HOUR_MS
-    if len(carried) == LOOKED_AT:  # nobody knows who carried calls before
+    if len(carried) == LOOKED_AT:  # the scan does not reach older successful calls
         since = max(since, carried[-1].at_ms)
     worked: dict[bytes, int] = {}
     for event in carried:
@@ -325,14 +330,14 @@ def refusing(history: History, now_ms: int) -> dict[str, str]:
 
 
 def refusers_of(event: Event) -> list[bytes]:
-    """The gateways that did not take a call; another one may have."""
+    """Return the gateways that rejected a call, even if another gateway then accepted it."""
     if event.thread == Thread.CARRIED:
         return event.gateways.split()[:-1]
     return event.gateways.split() if event.refuser.startswith(GATEWAY) else []
 
 
 def answer_in(event: Event | None) -> str:
-    """With which words one has refused last."""
+    """Format an event's status code and reason phrase as a suffix, or "" for None."""
     if event is None:
         return ""
     phrase = event.phrase.decode("utf-8", "backslashreplace")
@@ -340,7 +345,7 @@ def answer_in(event: Event | None) -> str:
 
 
 def question(fields: Mapping[str, str]) -> str:
-    """What is asked before something is switched off or ended."""
+    """Render the confirmation prompt for ending a call or disabling a gateway."""
     if "end" in fields:
         asked, label = "End this call?", "End it"
         given = {name: fields[name] for name in ("q", "end") if name in fields}
@@ -353,7 +358,7 @@ def question(fields: Mapping[str, str]) -> str:
 
 
 def press(commands: Commands, fields: dict[str, str]) -> bytes:
-    """Do what a button is for; the way to the page that shows it, or what went wrong."""
+    """Run the action of a status page button. Return the redirect path or an error text."""
     try:
         if "end" in fields:
             commands.call("dlg_end_dlg", [fields["end"]])

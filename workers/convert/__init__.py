@@ -1,17 +1,12 @@
-"""`sipherd convert`: makes a policy and its settings of a script for OpenSIPS or Kamailio.
+"""`sipherd convert`: translates an OpenSIPS or Kamailio script into a policy and settings.
 
-    reading, preprocessor     files, includes, #!define, m4
-    tokens, grammar           one grammar for all versions of both
-    words                     the table from their words to ours, which the manual prints
-    expressions, calls        what a condition, a variable or a call becomes
-    variables, assignments    what reading a `$variable` gives, and setting one does
-    unset                     what one without a value counts as
-    idioms, matching          what pieces of a script are about
-    passes, translator        a function for each route block, again until all is known of all
-    called_routes, relays     how these functions call each other and send requests on
-    layout, policy            their text
-    settings                  listeners, modparam, lists of gateways
-    report                    convert.txt, which accounts for every line
+The script is read and preprocessed (includes, #!define, m4), then parsed with one grammar for all
+versions of both servers. Each route block becomes a Python function; the translation is repeated
+until the facts known about all routes stop changing. A table, which the manual also prints, maps
+their functions and variables to sipherd's.
 
-The server imports nothing of this.
+Listeners, modparam lines and gateway lists become settings. The report, convert.txt, accounts for
+every line of the script.
+
+The server imports nothing from this package.
 """

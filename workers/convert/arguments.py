@@ -1,4 +1,4 @@
-"""What the arguments of a call say."""
+"""Helpers for reading the arguments of a function call in the source script."""
 
 from __future__ import annotations
 
@@ -13,14 +13,14 @@ from workers.convert.variables import text_with_variables
 
 
 def argument(scope: Scope, value: Expression) -> Code:
-    """An argument; texts may hold variables."""
+    """Translate a call argument into Python, expanding variables in quoted strings."""
     if isinstance(value, Literal) and value.kind == QUOTED:
         return text_with_variables(scope, plain(scope, value))
     return scope.value(value)
 
 
 def plain(scope: Scope, value: Expression) -> str:
-    """A literal argument as text."""
+    """Return a literal argument as unquoted text, with defined names substituted."""
     if isinstance(value, Binary) and (text := _joined(scope, value)) is not None:
         return text
     if not isinstance(value, Literal):
@@ -30,7 +30,7 @@ def plain(scope: Scope, value: Expression) -> str:
 
 
 def _joined(scope: Scope, value: Expression) -> str | None:
-    """`"a" + $rU + "b"` as `a$(rU)b`; None for anything but texts and variables in a row."""
+    """Flatten `"a" + $rU + "b"` into `a$(rU)b`; return None for any other kind of expression."""
     if isinstance(value, Variable):
         return re.sub(r"^\$([\w.]+)$", r"$(\1)", value.text)
     if isinstance(value, Literal):
@@ -42,10 +42,10 @@ def _joined(scope: Scope, value: Expression) -> str | None:
 
 
 def first(scope: Scope, call: Call, at: int = 0) -> str:
-    """One argument as text; empty if it was left out."""
+    """Return the call's argument at index `at` as text, or "" if it was omitted."""
     return plain(scope, call.arguments[at]) if len(call.arguments) > at else ""
 
 
 def owner_of(scope: Scope) -> str:
-    """Whose headers a route sees: those of the request, or of the answer."""
+    """Return the name of the message object in the current route: "request" or "reply"."""
     return "reply" if scope.function.context == REPLY else "request"

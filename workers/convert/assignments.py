@@ -1,4 +1,4 @@
-"""What giving a `$variable` a value does."""
+"""Translation of assignments to script `$variables`."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ from workers.convert.variables import IN_DIALOG, OF_URI, OWN, Named, may_miss, n
 
 
 def assign(scope: Scope, statement: Assign) -> None:
-    """`$x = value`."""
+    """Translate the assignment `$x = value`."""
     if not isinstance(statement.target, Variable):
         scope.effect(
             scope.missing(
@@ -63,7 +63,7 @@ def assign(scope: Scope, statement: Assign) -> None:
         return
     if named.base in OWN and not scope.is_read(name_in(scope, named)):
         scope.keep(name_in(scope, named))
-        if has_call(value) or _COUNTS.search(text_of(value)):  # done for its own sake
+        if has_call(value) or _COUNTS.search(text_of(value)):  # evaluated only for its side effects
             scope.effect(scope.value(value))
         return
     remark_on(scope, value)
@@ -84,9 +84,9 @@ def assign(scope: Scope, statement: Assign) -> None:
 
 
 def _keep_result(scope: Scope, name: str, result: Code) -> None:
-    """What a call has returned is known below; it is written for those who cannot know it."""
+    """Assign a call's return code to a variable, and track it as a known value if it is local."""
     scope.write(name, result)
-    if not scope.number:  # until it is known whether another route changes it
+    if not scope.number:  # first pass: it is not yet known whether another route changes it
         scope.keep(name).readers.add(scope.function.name)
     if scope.is_shared(name):
         scope.results.pop(name, None)
@@ -95,7 +95,7 @@ def _keep_result(scope: Scope, name: str, result: Code) -> None:
 
 
 def _has_other_name(scope: Scope, named: Named) -> bool:
-    """`$avp($var(x))`, where somebody asks for it."""
+    """Return True for an indirectly named variable, like `$avp($var(x))`, that the script reads."""
     is_said = named.base in OWN and "$" in named.argument
     return is_said and scope.is_read(name_in(scope, named))
 
@@ -104,14 +104,14 @@ _COUNTS: Final = re.compile(r"\$\(?sht(?:inc|dec)\b")
 
 
 def as_result(code: Code) -> Code:
-    """What a function has returned: 1 or -1."""
+    """Convert a condition into a script return code: 1 for true, -1 for false."""
     if code in (TRUE, FALSE):
         return Code("1" if code == TRUE else "-1", INT)
     return Code(f"1 if {code.text} else -1", INT, GIVEN)
 
 
 def give(scope: Scope, target: str, code: Code) -> None:
-    """Put a value into a variable, by its text."""
+    """Emit an assignment of `code` to the script variable named by `target`."""
     named = parts(target)
     if named.base in OWN and not _has_other_name(scope, named):
         name = name_in(scope, named)
@@ -130,14 +130,16 @@ def give(scope: Scope, target: str, code: Code) -> None:
 
 
 def found_by(scope: Scope, question: str, given: dict[str, Code]) -> Code:
-    """A question, and what it has found, as `found`, in the variables that a call names."""
+    """Emit `found = <lookup>` and, on success, assignments to the call's output variables."""
     scope.line(f"found = {question}")
     give_if(scope, "found", given)
     return Code("found", BOOL)
 
 
 def give_if(scope: Scope, test: str, given: dict[str, Code]) -> None:
-    """Put values into variables where something is so; elsewhere they keep theirs."""
+    """Emit assignments that only run if `test` is true; otherwise the variables keep their
+    values.
+    """
     outer, scope.nodes = scope.nodes, []
     assigned = set(scope.function.assigned)
     for target, code in given.items():
@@ -148,7 +150,9 @@ def give_if(scope: Scope, test: str, given: dict[str, Code]) -> None:
 
 
 def _of_unset(scope: Scope, named: Named, source: Named, code: Code) -> Code:
-    """The value of another variable, which may have none."""
+    """Return the code for copying a variable that may be unset, and record that the target may
+    be.
+    """
     if source.changes[-1:] == ("s.int",) and KAMAILIO not in scope.constants:
         scope.remark("an unset value is NULL in the original, but 0 here", CALLS)
     if source.base not in OWN or source.changes:
@@ -163,7 +167,7 @@ def _of_unset(scope: Scope, named: Named, source: Named, code: Code) -> Code:
 
 
 def _or_else(code: Code, default: str) -> Code:
-    """A value, or another one where there is none."""
+    """Return code that evaluates to `default` when `code` has no value."""
     found = _WITH_DEFAULT.fullmatch(code.text)
     if found and default != "None":
         return code._replace(text=f"{found[1]}, {default})")
@@ -178,7 +182,7 @@ _WITH_DEFAULT: Final = re.compile(
 
 
 def _never_null(scope: Scope, name: str, code: Code) -> Code:
-    """What a `$var()` of Kamailio holds: 0 in place of nothing."""
+    """Return code that yields 0 instead of null, as Kamailio's `$var()` does."""
     if code.kind == NONE or may_miss(code):
         scope.keep(name).kinds.add(NONE)
     if code.kind == NONE:
@@ -205,7 +209,7 @@ def _host_or_user(scope: Scope, named: Named, code: Code) -> None:
 
 
 def change_uri(scope: Scope, given: dict[str, str], more: str = "") -> None:
-    """Change parts of the Request-URI, together with those that the line before changes."""
+    """Emit a change of Request-URI parts, merged into a directly preceding `change_uri` call."""
     if "targets" in scope.path.uris:
         change_target(scope, given, bool(more))
         return
@@ -225,7 +229,7 @@ def change_uri(scope: Scope, given: dict[str, str], more: str = "") -> None:
 
 
 def change_target(scope: Scope, given: dict[str, str], keeps_port: bool) -> None:
-    """The same where `$ru =` or lookup() has put another URI in its place."""
+    """Emit a change of URI parts for the targets set by `$ru =` or lookup()."""
     if "host" in given and not keeps_port:
         given = {"port": "0"} | given
     said = ", ".join(f"{name}={in_bytes(value)}" for name, value in given.items())
@@ -235,7 +239,7 @@ def change_target(scope: Scope, given: dict[str, str], keeps_port: bool) -> None
 
 
 def last(scope: Scope) -> object:
-    """The line before, if there is one."""
+    """Return the last emitted node, or None if there is none."""
     return scope.nodes[-1] if scope.nodes else None
 
 
@@ -244,7 +248,7 @@ def _uri(scope: Scope, named: Named, code: Code) -> None:
 
 
 def set_uri(scope: Scope, code: Code) -> None:
-    """Another Request-URI; a next hop or a gateway that has been chosen before stays."""
+    """Emit a replacement of the Request-URI, keeping any chosen next hop or gateway."""
     if "gateways" in scope.path.where:
         scope.line(f"take_uri(request, {as_bytes(code).text})")
         scope.path.turn(lambda fact: [fact._replace(uri="", where=_without_uri(fact.where))])
@@ -256,12 +260,12 @@ def set_uri(scope: Scope, code: Code) -> None:
 
 
 def _without_uri(where: str) -> str:
-    """Where a request goes if not to its Request-URI."""
+    """Return `where` if it is a next hop or gateways, which outlast a URI change; else ""."""
     return where if where in ("next_hop", "gateways") else ""
 
 
 def forget_hop(scope: Scope) -> None:
-    """To the Request-URI again."""
+    """Emit code that clears the destination URI, so the request goes to its Request-URI."""
     _forget_gateways(scope)
     scope.keep("next_hop").kinds.add(BYTES)  # a later pass may find a caller that has set it
     if "next_hop" in scope.path.where and scope.is_read("next_hop"):
@@ -271,14 +275,14 @@ def forget_hop(scope: Scope) -> None:
 
 
 def set_hop(scope: Scope, code: Code) -> None:
-    """Where a request goes, whatever its Request-URI says."""
+    """Emit code that sets the next hop (`$du`), which overrides the Request-URI."""
     _forget_gateways(scope)
     scope.write("next_hop", as_bytes(code))
     scope.path.change(where="next_hop")
 
 
 def _forget_gateways(scope: Scope) -> None:
-    """Those that have been chosen before are called no more."""
+    """Emit code that clears any previously selected gateways."""
     if "gateways" in scope.path.where and scope.is_read("gateways"):
         scope.write("gateways", NOTHING)
 
@@ -304,7 +308,7 @@ def _from(scope: Scope, named: Named, code: Code) -> None:
 
 
 def change_side(scope: Scope, name: str, given: dict[str, str]) -> None:
-    """`change_from(display=, uri=, user=, host=)` or `change_to()`."""
+    """Emit a `change_from()` or `change_to()` call with the given header parts."""
     said = ", ".join(f"{part}={value}" for part, value in given.items())
     scope.line(f"request.change_{name}({said})")
 
@@ -317,7 +321,7 @@ def _timeout(scope: Scope, named: Named, code: Code) -> None:
 
 
 def limit(scope: Scope, named: Named, code: Code) -> None:
-    """How long a call may last: create_dialog() has to be told."""
+    """Translate a dialog timeout by adding `timeout=` to the preceding `create_dialog()` call."""
     seconds, is_told = as_int(code).text, False
     for node in _all_of(scope.nodes) if seconds.isdigit() else ():
         text = node.test.text if isinstance(node, Fork) else getattr(node, "text", "")
@@ -336,7 +340,7 @@ def limit(scope: Scope, named: Named, code: Code) -> None:
 
 
 def _all_of(nodes: Nodes) -> Iterator[Node]:
-    """All nodes of a tree."""
+    """Yield all nodes of a tree, including those inside conditionals."""
     for node in nodes:
         if isinstance(node, Fork):
             yield from _all_of([*node.then, *node.other])
@@ -344,7 +348,7 @@ def _all_of(nodes: Nodes) -> Iterator[Node]:
 
 
 def _nothing(scope: Scope, named: Named, code: Code) -> None:
-    """Records and timers are settings."""
+    """Ignore an assignment to an accounting or timer variable; these become settings."""
 
 
 def _socket(scope: Scope, named: Named, code: Code) -> None:

@@ -1,4 +1,4 @@
-"""Routes that others call or arm: functions, or written out in their place."""
+"""Translation of routes that are called or armed, as function calls or inline code."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ NEW_CALL: Final = ("INVITE", False)
 
 
 def after_relay(scope: Scope, name: str, unplaced: Nodes | None) -> None:
-    """What follows a relay that has failed: its failure_route, if it is for this request."""
+    """Emit the code after a relay: the armed failure_route, if the relay failed."""
     if unplaced:
         scope.nodes.append(Fork(Code(f"not {name}.tried", BOOL, NEGATED), unplaced, []))
     failed = Code(f"{name}.status >= 300", BOOL, COMPARED)
@@ -27,7 +27,7 @@ def after_relay(scope: Scope, name: str, unplaced: Nodes | None) -> None:
     for key, facts in scope.path.facts.items():
         routes = {_useful(scope, fact.failure) for fact in facts}
         armed.setdefault(routes.pop() if len(routes) == 1 else "?", set()).add(key)
-    if "?" in armed:  # on_failure says it of all requests: one condition, so one route
+    if "?" in armed:  # on_failure covers all requests, so one condition and one call suffice
         armed = {"?": set(scope.path.facts)}
     for route, keys in sorted(armed.items()):
         if not route:
@@ -44,7 +44,7 @@ def after_relay(scope: Scope, name: str, unplaced: Nodes | None) -> None:
 
 
 def _tell_uri(scope: Scope, key: str, keys: set[Key]) -> None:
-    """After a failure the Request-URI is still that of the phone which lookup() has found."""
+    """Record that a failure_route still sees the Request-URI that lookup() set."""
     seen = Path({each: scope.path.facts[each] for each in keys})
     seen.turn(lambda fact: [Fact(where=fact.uri, uri=fact.uri, acted=True)])
     calls = scope.function.calls
@@ -52,7 +52,7 @@ def _tell_uri(scope: Scope, key: str, keys: set[Key]) -> None:
 
 
 def taken(scope: Scope, name: str) -> str:
-    """What another route has chosen for the next relay, and for no other one."""
+    """Return the code that reads a value set for the next relay, consuming it if it is shared."""
     code = scope.read(name)
     if not scope.is_shared(name):
         return code.text
@@ -62,7 +62,7 @@ def taken(scope: Scope, name: str) -> str:
 
 
 def branch_routes(scope: Scope) -> None:
-    """What the branch_routes do precedes the relay."""
+    """Emit the code of the armed branch_routes before the relay."""
     armed: dict[str, set[Key]] = {}
     coming = dict(scope.path.facts)
     for key, facts in coming.items():
@@ -77,14 +77,14 @@ def branch_routes(scope: Scope) -> None:
         if moves or not _write_out(scope, route, "branch_route", name):
             before = calls.get(route)
             seen = Path({key: coming[key] for key in keys})
-            seen.turn(lambda fact: [Fact(uri=fact.uri)])  # the Request-URI is that of a target
+            seen.turn(lambda fact: [Fact(uri=fact.uri)])  # the Request-URI is the branch target's
             calls[route] = before.joined(seen) if before else seen
             if moves:
                 _move_branches(scope, name, keys)
             else:
                 scope.line(_text_of_call(scope, route, "branch_route", name), "for each branch")
         made, scope.nodes = scope.nodes, outer
-        if set(lines_in(made)) == {ANCHOR}:  # which concerns new calls alone
+        if set(lines_in(made)) == {ANCHOR}:  # media anchoring only applies to new calls
             if NEW_CALL in keys and any(not fact.branch for fact in coming[NEW_CALL]):
                 scope.remark(f"media is anchored even without branch_route[{name}]", CALLS)
             scope.nodes += [each for each in made if ANCHOR not in lines_in(scope.nodes)]
@@ -96,7 +96,7 @@ def branch_routes(scope: Scope) -> None:
 
 
 def _move_branches(scope: Scope, name: str, keys: set[Key]) -> None:
-    """A branch_route that says where a request goes is written out, so that the relay knows it."""
+    """Inline a branch_route that changes the destination, so that the relay uses it."""
     key, assigned = f"branch_route[{name}]", set(scope.function.assigned)
     others = scope.path.only(lambda each: each not in keys)
     scope.path = scope.path.only(lambda each: each in keys)
@@ -110,7 +110,7 @@ def _move_branches(scope: Scope, name: str, keys: set[Key]) -> None:
 
 
 def _for_those(scope: Scope, keys: set[Key]) -> Code:
-    """A condition that holds for some of the requests that come here, and for no others."""
+    """Build a condition that is true for exactly the request kinds in `keys`."""
     if keys == set(scope.path.facts):
         return TRUE
     methods, ups = {method for method, _ in keys}, {up for _, up in keys}
@@ -125,12 +125,12 @@ def _for_those(scope: Scope, keys: set[Key]) -> Code:
 
 
 def _useful(scope: Scope, route: str) -> str:
-    """A failure_route that does something, or nothing."""
+    """Return the name of a failure_route if it has any effect, else ""."""
     return route if scope.does_something("failure_route", route) else ""
 
 
 def call_route(scope: Scope, call: Call, asked: str = "") -> Code:
-    """`route(X)`: a call of a function; a short one is written out in its place."""
+    """Translate `route(X)` into a function call, or inline the route if it is short."""
     name = re.sub(r"[\"'\s]", "", text_of(call.arguments[0])) if call.arguments else ""
     kind = ANSWERED if scope.function.context == REPLY else "route"
     if (kind, name) not in scope.blocks:
@@ -144,7 +144,7 @@ def call_route(scope: Scope, call: Call, asked: str = "") -> Code:
     calls, asks = scope.function.calls, scope.function.asks
     calls[key] = calls[key].joined(scope.path) if key in calls else scope.path.copy()
     if asked:
-        scope.rc = None  # no longer that of the call before
+        scope.rc = None  # the previous call's return code no longer applies
         asks[key] = INT if INT in (asked, asks.get(key)) else asked
         return _ask(scope, key, kind, name, asked)
     if not _write_out(scope, key, kind, name):
@@ -153,7 +153,7 @@ def call_route(scope: Scope, call: Call, asked: str = "") -> Code:
 
 
 def _write_out(scope: Scope, key: str, kind: str, name: str) -> bool:
-    """A short route in place of its call; False if it has to be a function."""
+    """Inline a short route at its call site; return False if it must be a function."""
     known = scope.known.get(key)
     if known is None or not known.is_short or key in scope.function.inlined:
         return False
@@ -169,7 +169,7 @@ def _write_out(scope: Scope, key: str, kind: str, name: str) -> bool:
 
 
 def _in_place(scope: Scope, key: str, kind: str, name: str) -> bool:
-    """The lines of a route; False, and none, if it may return before its end."""
+    """Emit a route's body inline; return False, emitting nothing, if it may return early."""
     start, rows = scope.path.copy(), (scope.row, scope.last_row)
     outer, scope.returning = scope.returning, Path({})
     scope.function.inlined.append(key)
@@ -192,7 +192,7 @@ def _in_place(scope: Scope, key: str, kind: str, name: str) -> bool:
 
 
 def _text_of_call(scope: Scope, key: str, kind: str, name: str, outcome: str = "") -> str:
-    """`location(request, targets)`."""
+    """Return the Python call for a route, such as `location(request, targets)`."""
     known = scope.known.get(key)
     takes = known.parameters if known else {}
     given = {}
@@ -213,14 +213,14 @@ def _text_of_call(scope: Scope, key: str, kind: str, name: str, outcome: str = "
 
 
 def _call(scope: Scope, key: str, kind: str, name: str) -> None:
-    """A call for what the route does; it may end the script."""
+    """Emit a route call whose result is unused, followed by an exit if the route exits."""
     known, start = scope.known.get(key) or Known(), scope.path
     if known.nodes or not known.entered:
         text = _text_of_call(scope, key, kind, name)
         if "exit" not in known.leaves:
             scope.line(text)
         elif "return" in known.leaves:
-            # Where others ask what it returns, None says that it has ended the script.
+            # If other callers use the route's return value, None means that it exited the script.
             ended = (
                 Code(f"{text} is None", BOOL, COMPARED) if key in scope.asked else Code(text, BOOL)
             )
@@ -234,7 +234,10 @@ def _call(scope: Scope, key: str, kind: str, name: str) -> None:
 
 
 def _ask(scope: Scope, key: str, kind: str, name: str, asked: str) -> Code:
-    """A call for what the route returns; None says that it has ended the script."""
+    """Emit a route call whose result is used, and return the code for that result.
+
+    At run time, a None result means that the route exited the script.
+    """
     known, start = scope.known.get(key) or Known(), scope.path
     code = Code(_text_of_call(scope, key, kind, name), asked)
     if "exit" in known.leaves:
@@ -248,7 +251,7 @@ def _ask(scope: Scope, key: str, kind: str, name: str, asked: str) -> Code:
 
 
 def _go_on(scope: Scope, start: Path, known: Known) -> None:
-    """What is known behind a call: of the requests that came here those that come back."""
+    """Update the flow facts after a route call, keeping the request kinds for which it returns."""
     after, entered = known.after, known.entered
     if after is None or entered is None:
         return

@@ -1,4 +1,4 @@
-"""Functions of their modules that become more than one word of ours."""
+"""Translation of OpenSIPS and Kamailio module functions that need more than a table entry."""
 
 from __future__ import annotations
 
@@ -115,7 +115,7 @@ STANDS_BETWEEN: Final = "request.stand_between()"
 
 
 def called(scope: Scope, call: Call) -> Code:
-    """What a call becomes: an expression, after lines that it needs before it."""
+    """Translate a script function call into an expression, emitting any lines it needs first."""
     try:
         return _called(scope, call)
     except IndexError:
@@ -134,7 +134,7 @@ def _called(scope: Scope, call: Call) -> Code:
     if word.how == "never":
         return FALSE
     if word.how == "missing" or is_coming(word.ours):
-        for text in map(text_of, call.arguments):  # what it would have put there
+        for text in map(text_of, call.arguments):  # the AVPs that the function would have set
             for variable in re.findall(r"\$x?avp\([^)]*\)", text):
                 scope.keep(name_in(scope, parts(variable))).kinds.add(ANY)
         return scope.missing(text_of(call), word.ours, word.cost)
@@ -155,11 +155,11 @@ def _called(scope: Scope, call: Call) -> Code:
 
 
 def reply(scope: Scope, call: Call) -> Code:
-    """`sl_send_reply(404, "Not here")`."""
+    """Translate `sl_send_reply(404, "Not here")` and similar calls into `request.reply()`."""
     if scope.function.context == REPLY:
         return scope.missing(text_of(call), "on_reply cannot send a response of its own", CALLS)
     if scope.path.acted == {True} and not scope.path.may_have_failed:
-        return TRUE  # authorize() or a gateway has refused already
+        return TRUE  # authorize() or a gateway has already sent a failure response
     if not call.arguments:
         return _say(scope, "200")
     body = ""
@@ -170,7 +170,7 @@ def reply(scope: Scope, call: Call) -> Code:
         return scope.missing(text_of(call), "the status code is missing or not understood", CALLS)
     status = as_int(code).text
     if status == "100":
-        return TRUE  # the core says so itself
+        return TRUE  # the core sends 100 Trying itself
     reason = argument(scope, call.arguments[1]) if len(call.arguments) > 1 else literal("")
     text = constant(reason)
     if text is None:
@@ -188,7 +188,7 @@ def _say(scope: Scope, text: str) -> Code:
     more = f", headers={scope.read(HEADERS).text}" if True in scope.path.extended else ""
     scope.line(f"request.reply({text}{more})")
     status = text.partition(",")[0]
-    if not status.isdigit():  # it may be provisional
+    if not status.isdigit():  # the status may be provisional
         scope.path.turn(lambda fact: [fact, fact._replace(acted=True)])
     elif not status.startswith("1"):
         scope.path.change(acted=True)
@@ -196,7 +196,7 @@ def _say(scope: Scope, text: str) -> Code:
 
 
 def error_reply(scope: Scope, call: Call) -> Code:
-    """`sl_reply_error()`, where nothing has answered yet."""
+    """Translate `sl_reply_error()` into a 500 response if none has been sent yet."""
     is_silent = scope.function.context == REQUEST and scope.path.acted == {False}
     return _say(scope, "500") if is_silent else TRUE
 
@@ -205,7 +205,7 @@ _PHRASES: Final = {"200": "ok", "404": "not found", "403": "forbidden", "486": "
 
 
 def append_to_reply(scope: Scope, call: Call) -> Code:
-    """`append_to_reply("Retry-After: 30\\r\\n")`: a header of all answers that follow."""
+    """Translate `append_to_reply()`, which adds a header to all later local responses."""
     if scope.function.context == REPLY:
         return scope.missing(text_of(call), "use reply.add_header() in on_reply", CALLS)
     line = as_bytes(text_with_variables(scope, first(scope, call).strip() + "\r\n"))
@@ -217,7 +217,7 @@ def append_to_reply(scope: Scope, call: Call) -> Code:
 
 
 def save(scope: Scope, call: Call) -> Code:
-    """`save("location")` answers as well."""
+    """Translate `save("location")` into `request.save()`, which also sends the response."""
     scope.keep(SAVED).kinds.add(first(scope, call))
     flags = first(scope, call, 1)
     if re.fullmatch(r"0x[0-9a-fA-F]+|\d+", flags):
@@ -234,7 +234,7 @@ def save(scope: Scope, call: Call) -> Code:
 
 
 def in_route(scope: Scope, call: Call) -> Code:
-    """`is_reply()`, `t_is_failure_route()`: known from where it stands."""
+    """Evaluate `is_reply()`, `t_is_failure_route()` and similar from the enclosing route type."""
     context = scope.function.context
     asked = {"is_reply": REPLY, "t_is_reply_route": REPLY, "t_is_failure_route": FAILURE}
     if call.name in asked:
@@ -248,7 +248,7 @@ def in_route(scope: Scope, call: Call) -> Code:
 
 
 def record_route(scope: Scope, call: Call) -> Code:
-    """`record_route()`."""
+    """Translate `record_route()`, into `request.hide()` if the script uses topology hiding."""
     if call.name != "record_route":
         text = f'{text_of(call)}: set the advertised address with [listen] udp = ["a=b"]'
         scope.remark(text, COMFORT)
@@ -258,7 +258,7 @@ def record_route(scope: Scope, call: Call) -> Code:
 
 
 def hide(scope: Scope, call: Call) -> Code:
-    """`topology_hiding("UCD")`."""
+    """Translate `topology_hiding("UCD")` and its flags into `request.hide()`."""
     flags = first(scope, call)
     given = []
     if "C" in flags:
@@ -273,7 +273,7 @@ def hide(scope: Scope, call: Call) -> Code:
 
 
 def stand_between(scope: Scope, call: Call) -> Code:
-    """`b2b_init_request("top hiding")`: it sends the INVITE on as well."""
+    """Translate `b2b_init_request("top hiding")` into B2BUA mode plus a relay of the INVITE."""
     if first(scope, call) != "top hiding":
         return scope.missing(
             text_of(call), "only the B2B scenario 'top hiding' is supported", CALLS
@@ -283,13 +283,13 @@ def stand_between(scope: Scope, call: Call) -> Code:
 
 
 def relay_within() -> Fork:
-    """The main route of a script never sees what b2b_entities passes on within its calls."""
+    """Build the code that relays in-dialog B2BUA requests, which bypass a script's main route."""
     ours = Code("request.in_dialog and request.came_by_our_route", BOOL)
     return Fork(ours, [Line("request.relay()"), Leave("exit")], [])
 
 
 def has_to_tag(scope: Scope, call: Call) -> Code:
-    """`has_totag()`, where it is not known yet."""
+    """Translate `has_totag()`, as a constant if the result is already known at this point."""
     if scope.function.context == REPLY:
         return Code("reply.message.to_tag", BOOL)
     up = scope.path.in_dialog
@@ -297,12 +297,15 @@ def has_to_tag(scope: Scope, call: Call) -> Code:
 
 
 def of_transaction(scope: Scope, call: Call) -> Code:
-    """`t_check_trans()`: on_reply() sees no other answers, on_request() no repetitions."""
+    """Translate `t_check_trans()` into a constant.
+
+    on_reply() only sees responses with a transaction, and on_request() sees no retransmissions.
+    """
     return TRUE if scope.function.context == REPLY else FALSE
 
 
 def last_hop(scope: Scope, call: Call) -> Code:
-    """`mf_process_maxfwd_header(10)`."""
+    """Translate Max-Forwards checks such as `mf_process_maxfwd_header(10)`."""
     if call.name == "is_maxfwd_lt":
         most = as_int(argument(scope, call.arguments[0])).within(COMPARED)
         return Code(f"0 <= request.message.max_forwards < {most}", BOOL, COMPARED)
@@ -311,7 +314,7 @@ def last_hop(scope: Scope, call: Call) -> Code:
 
 
 def is_method(scope: Scope, call: Call) -> Code:
-    """`is_method("INVITE|BYE")`."""
+    """Translate `is_method("INVITE|BYE")` into a test of the request method."""
     asked = methods_asked(call, scope.defined)
     if asked is None:
         return scope.missing(text_of(call), "the method name must be a constant", CALLS)
@@ -319,7 +322,7 @@ def is_method(scope: Scope, call: Call) -> Code:
 
 
 def add_header(scope: Scope, call: Call) -> Code:
-    """`append_hf("P-hint: outbound\\r\\n")`."""
+    """Translate `append_hf()` and similar calls into `add_header()`."""
     if call.name.endswith("_value"):
         return scope.missing(text_of(call), "request.replace_header(name, value)", CALLS)
     lines = [
@@ -335,14 +338,14 @@ def add_header(scope: Scope, call: Call) -> Code:
 
 
 def apply_changes(scope: Scope, call: Call) -> Code:
-    """`msg_apply_changes()`: the message that came stays as it was."""
+    """Drop `msg_apply_changes()`, warning that variables keep the received values."""
     if CHANGES_SIDES in scope.constants:
         scope.remark("$fu, $tu and their parts keep the values that were received", CALLS)
     return TRUE
 
 
 def add_diversion(scope: Scope, call: Call) -> Code:
-    """`add_diversion("user-busy")`: from the Request-URI as it came, unless it names another."""
+    """Translate `add_diversion("user-busy")`; the URI defaults to the original Request-URI."""
     reason, uri = first(scope, call), first(scope, call, 1) or "$ou"
     value = text_with_variables(scope, f"<{uri}>;reason={reason}")
     scope.line(f'request.add_header("Diversion", {value.text})')
@@ -350,13 +353,13 @@ def add_diversion(scope: Scope, call: Call) -> Code:
 
 
 def remove_header(scope: Scope, call: Call) -> Code:
-    """`remove_hf("Route")`."""
+    """Translate `remove_hf("Name")` into `remove_header()`."""
     name = first(scope, call)
     if not re.fullmatch(r"[\w-]+", name):
         return scope.missing(text_of(call), "headers cannot be removed by pattern", SAFETY)
     if name.lower() == "route" and scope.function.context == REQUEST:
         refuse_route(scope)
-    if name.lower() in ("route", "record-route", "via", "max-forwards"):  # the core's own
+    if name.lower() in ("route", "record-route", "via", "max-forwards"):  # managed by the core
         return Code(f"{owner_of(scope)}.message.named({quoted(name)})", BOOL)
     return Code(f"{owner_of(scope)}.remove_header({quoted(name)})", INT)
 
@@ -365,13 +368,13 @@ NEW: Final = Code("not request.in_dialog", BOOL, NEGATED)
 
 
 def route_refusal(whose: Code) -> Fork:
-    """What becomes of a request that brings a Route to another server."""
+    """Build the code that rejects a request with a preloaded Route with 403."""
     refusal: list[Node] = [Line('request.reply(403, "Preload Route denied")'), Leave("exit")]
     return Fork(both(whose, Code("request.has_route", BOOL)), refusal, [])
 
 
 def refuse_route(scope: Scope) -> None:
-    """A new request must not say by its own Route where it goes."""
+    """Emit a 403 for out-of-dialog requests with a preloaded Route to another server."""
     if scope.path.in_dialog is True or scope.conditional:
         return
     scope.constants[KNOWS_ROUTE] = ""
@@ -382,7 +385,7 @@ def refuse_route(scope: Scope) -> None:
 
 
 def _asked_later(scope: Scope, call: Call) -> Code:
-    """`async(rest_get(...), resume)`: `await` goes on where it stands."""
+    """Translate `async(rest_get(...), resume)` into an `await` followed by the resume route."""
     inner = call.arguments[0]
     assert isinstance(inner, Call)
     code = called(scope, inner)
@@ -395,7 +398,7 @@ def _asked_later(scope: Scope, call: Call) -> Code:
 
 
 def json_field(scope: Scope, call: Call) -> Code:
-    """`jansson_get("a.b", "$var(text)", "$var(x)")`, `json_get_field("$var(text)", "a", ...)`."""
+    """Translate `jansson_get()` and `json_get_field()` into a JSON field assignment."""
     at = 0 if call.name == "jansson_get" else 1
     text = as_bytes(argument(scope, call.arguments[1 - at])).text
     name = as_text_argument(as_bytes(argument(scope, call.arguments[at])))
@@ -406,7 +409,7 @@ def json_field(scope: Scope, call: Call) -> Code:
 
 
 def has_header(scope: Scope, call: Call) -> Code:
-    """`is_present_hf("Authorization")`."""
+    """Translate `is_present_hf("Authorization")` into a test for the header."""
     name = first(scope, call)
     if len(call.arguments) > 1 or not re.fullmatch(r"[\w-]+", name):
         return scope.missing(text_of(call), "search the header values in Python", CALLS)
@@ -414,7 +417,7 @@ def has_header(scope: Scope, call: Call) -> Code:
 
 
 def has_body(scope: Scope, call: Call) -> Code:
-    """`has_body("application/sdp")`, `sdp_content()`."""
+    """Translate `has_body("application/sdp")` and `sdp_content()`."""
     owner, kind = owner_of(scope), first(scope, call).lower()
     body = Code(f"{owner}.message.body", BOOL)
     if call.name == "sdp_content":
@@ -433,7 +436,7 @@ WITH_OFFERS: Final = frozenset(["INVITE", "UPDATE", "PRACK"])
 
 
 def anchor(scope: Scope, call: Call) -> Code:
-    """`rtpengine_manage()`: once for each call, before the first relay."""
+    """Translate `rtpengine_manage()` and similar into one `anchor_media()` per new call."""
     is_new_call = ("INVITE", False) in scope.path.facts
     flags = first(scope, call).lower()
     records = "recording" in call.name or re.search(r"record-call=(?!off\b|no\b)", flags)
@@ -456,7 +459,7 @@ def anchor(scope: Scope, call: Call) -> Code:
 
 
 def engines(scope: Scope, call: Call) -> Code:
-    """`rtpengine_use_set(1)`."""
+    """Drop `rtpengine_use_set(N)`, with a report note if it names a non-default set."""
     if first(scope, call) in ("0", "1", ""):
         return TRUE
     scope.remark(
@@ -466,7 +469,7 @@ def engines(scope: Scope, call: Call) -> Code:
 
 
 def says_nat(name: str) -> bool:
-    """Whether a flag such as FLT_NATS or CALLER_NAT is about NATs, unlike INTERNATIONAL."""
+    """Return True if a flag name refers to NAT: FLT_NATS or CALLER_NAT, but not INTERNATIONAL."""
     return bool(_NAT.search(name))
 
 
@@ -476,7 +479,7 @@ _NAT: Final = re.compile(
 
 
 def flag(scope: Scope, call: Call) -> Code:
-    """`setflag(X)`, `isflagset(X)`: a variable, if anybody asks for it."""
+    """Translate `setflag(X)`, `isflagset(X)` and similar into a boolean variable."""
     given = call.arguments[0]
     text = given.text if isinstance(given, Literal) else text_of(given)
     if says_nat(text):
@@ -502,7 +505,7 @@ def flag(scope: Scope, call: Call) -> Code:
 
 
 def create_dialog(scope: Scope, call: Call) -> Code:
-    """`create_dialog("B")`, for a new INVITE alone."""
+    """Translate `create_dialog("B")`, guarded so that it only runs for an initial INVITE."""
     if ("INVITE", False) not in scope.path.facts or scope.function.context != REQUEST:
         return TRUE
     flags = "".join(each for each in first(scope, call) if each in "BPpRrE")
@@ -515,13 +518,13 @@ def create_dialog(scope: Scope, call: Call) -> Code:
 
 
 def dialog_timeout(scope: Scope, call: Call) -> Code:
-    """`dlg_set_timeout(3600)`."""
+    """Translate `dlg_set_timeout(3600)` into the timeout argument of `create_dialog()`."""
     limit(scope, parts("$DLG_timeout"), argument(scope, call.arguments[0]))
     return TRUE
 
 
 def profile(scope: Scope, call: Call) -> Code:
-    """`set_dlg_profile("caller", "$fU")`."""
+    """Translate dialog profile calls such as `set_dlg_profile("caller", "$fU")`."""
     name = quoted(first(scope, call).partition("/")[0])
     has_value = len(call.arguments) > (2 if call.name == "get_profile_size" else 1)
     value = argument(scope, call.arguments[1]) if has_value else literal("")
@@ -537,7 +540,7 @@ def profile(scope: Scope, call: Call) -> Code:
 
 
 def dialog_value(scope: Scope, call: Call) -> Code:
-    """`store_dlg_value("name", "value")`, `fetch_dlg_value("name", $avp(x))`."""
+    """Translate `store_dlg_value("name", "value")` and `fetch_dlg_value("name", $avp(x))`."""
     name = quoted(first(scope, call))
     if call.name == "fetch_dlg_value":
         found = Code(f"noted(request, {name})", BYTES)
@@ -550,7 +553,7 @@ def dialog_value(scope: Scope, call: Call) -> Code:
 
 
 def route_parameter(scope: Scope, call: Call) -> Code:
-    """`add_rr_param(";nat=yes")`: the core knows who is behind a NAT."""
+    """Translate `add_rr_param()` and `check_route_param()`; the core handles NAT parameters."""
     text = first(scope, call).strip("; ")
     name, _, value = text.partition("=")
     if call.name == "is_direction":
@@ -574,7 +577,7 @@ def route_parameter(scope: Scope, call: Call) -> Code:
 
 
 def edit_number(scope: Scope, call: Call) -> Code:
-    """`strip(2)`, `prefix("+")`."""
+    """Translate `strip(2)`, `strip_tail(2)` and `prefix("+")` into a change of the URI user."""
     if "targets" in scope.path.uris:
         number = read(scope, "$rU").text
         if call.name == "prefix":
@@ -590,7 +593,8 @@ def edit_number(scope: Scope, call: Call) -> Code:
     else:
         step = _stripped(scope, call)
     before = re.fullmatch(r"request\.change_uri\(user=(.*)\)", getattr(last(scope), "text", ""))
-    if before and not re.search("=| or ", before[1]) and "request.uri" not in step:  # one step
+    # merge into the previous change
+    if before and not re.search("=| or ", before[1]) and "request.uri" not in step:
         scope.nodes.pop()
         number = in_bytes(before[1])
     if is_prefix:
@@ -602,7 +606,7 @@ def edit_number(scope: Scope, call: Call) -> Code:
 
 
 def _stripped(scope: Scope, call: Call) -> str:
-    """What `strip(2)` or `strip_tail(2)` leaves of a number."""
+    """Return the Python slice equivalent to `strip(2)` or `strip_tail(2)`."""
     size = as_int(argument(scope, call.arguments[0]))
     if call.name == "strip" or size.text == "0":
         return f"{size.text}:"
@@ -610,7 +614,7 @@ def _stripped(scope: Scope, call: Call) -> str:
 
 
 def rewrite(scope: Scope, call: Call) -> Code:
-    """`rewritehostport("10.0.0.1:5060")`."""
+    """Translate `rewritehostport("10.0.0.1:5060")` and similar Request-URI rewrites."""
     text = first(scope, call)
     if call.name in ("rewriteuri", "seturi"):
         set_uri(scope, text_with_variables(scope, text))
@@ -629,12 +633,12 @@ def rewrite(scope: Scope, call: Call) -> Code:
 
 
 def revert(scope: Scope, call: Call) -> Code:
-    """The Request-URI as it came."""
+    """Report `revert_uri()`, which restores the original Request-URI, as unsupported."""
     return scope.missing(text_of(call), "save request.uri in a variable before changing it", CALLS)
 
 
 def rename(scope: Scope, call: Call) -> Code:
-    """`uac_replace_from("name", "sip:uri")`."""
+    """Translate `uac_replace_from("name", "sip:uri")` and `uac_replace_to()`."""
     which = "from" if call.name.endswith("from") else "to"
     given = [as_bytes(argument(scope, each)) for each in call.arguments]
     if len(given) == 1:
@@ -646,7 +650,7 @@ def rename(scope: Scope, call: Call) -> Code:
             display = literal(shown.strip('"'))
         said = {"display": as_text_argument(display)}
         if shown == "" and f"request.change_{which}(display=" in flat(scope.nodes):
-            said = {}  # it takes away the name that came, not the one that was put there
+            said = {}  # this removes the received display name, not one set by the script
         said |= {} if constant(uri) == "" else {"uri": as_text_argument(uri)}
     if said:
         change_side(scope, which, said)
@@ -654,7 +658,7 @@ def rename(scope: Scope, call: Call) -> Code:
 
 
 def log(scope: Scope, call: Call) -> Code:
-    """`xlog("L_ERR", "no gateway for $rU\\n")`."""
+    """Translate `xlog()` and similar calls into a log line."""
     texts = [plain(scope, each) for each in call.arguments]
     text = log_line(scope, call.name, texts) if texts else ""
     if text:
@@ -663,7 +667,7 @@ def log(scope: Scope, call: Call) -> Code:
 
 
 def search(scope: Scope, call: Call) -> Code:
-    """`pcre_match("$ua", "pattern")`."""
+    """Translate regular expression tests such as `search()` and `pcre_match("$ua", "pattern")`."""
     if len(call.arguments) < 2:
         part = "body" if call.name == "search_body" else "data"
         lines = Code(f"{owner_of(scope)}.message.{part}", BYTES)
@@ -676,7 +680,7 @@ def search(scope: Scope, call: Call) -> Code:
 
 
 def text_question(scope: Scope, call: Call) -> Code:
-    """`starts_with("$rU", "00")`, `strempty($x)`."""
+    """Translate string tests such as `starts_with("$rU", "00")` and `strempty($x)`."""
     value = as_bytes(argument(scope, call.arguments[0]))
     if call.name == "strempty":
         found = constant(Code(scope.constants.get(value.text, value.text), BYTES))
@@ -690,7 +694,7 @@ def text_question(scope: Scope, call: Call) -> Code:
 
 
 def is_number(scope: Scope, call: Call) -> Code:
-    """`is_numeric("$rU")`, `is_uri_user_e164("$ru")`."""
+    """Translate number tests such as `is_numeric("$rU")` and `is_uri_user_e164("$ru")`."""
     given = [argument(scope, each) for each in call.arguments] or [read(scope, "$rU")]
     value = as_bytes(given[0])
     if call.name in ("is_uri_user_e164", "uri_is_user_e164") and call.arguments:
@@ -704,7 +708,7 @@ def is_number(scope: Scope, call: Call) -> Code:
 
 
 def is_address(scope: Scope, call: Call) -> Code:
-    """`is_ip_rfc1918("$si")`."""
+    """Translate IP address tests such as `is_ip_rfc1918("$si")` and `is_in_subnet()`."""
     text = first(scope, call)
     value = as_bytes(argument(scope, call.arguments[0])).text
     if "1918" in call.name:
@@ -738,14 +742,14 @@ def _is_network(text: str) -> bool:
 
 
 def is_set(scope: Scope, call: Call) -> Code:
-    """`is_avp_set("$avp(x)")`."""
+    """Translate `is_avp_set("$avp(x)")` into a comparison with null."""
     text = re.sub(r"/\w+$", "", first(scope, call))
     variable = Variable(text if text.startswith("$") else f"$avp({text})")
     return scope.test(Binary("!=", variable, Variable("$null")))
 
 
 def edit_variable(scope: Scope, call: Call) -> Code:
-    """`pv_printf("$var(x)", "text $rU")`."""
+    """Translate `pv_printf("$var(x)", "text $rU")` and `avp_copy()` into assignments."""
     if call.name in ("pv_printf", "avp_printf"):
         give(scope, first(scope, call), text_with_variables(scope, first(scope, call, 1)))
         return TRUE
@@ -756,7 +760,7 @@ def edit_variable(scope: Scope, call: Call) -> Code:
 
 
 def count(scope: Scope, call: Call) -> Code:
-    """`update_stat("name", "+1")`."""
+    """Translate `update_stat("name", "+1")` into `request.count()`."""
     by = first(scope, call, 1).lstrip("+")
     name = re.sub(r"\W", "_", first(scope, call))
     if not re.fullmatch(r"[A-Za-z]\w*", name) or not re.fullmatch(r"\d+", by):
@@ -767,7 +771,7 @@ def count(scope: Scope, call: Call) -> Code:
 
 
 def translate(scope: Scope, call: Call) -> Code:
-    """`dp_translate(1, "$rU/$rU", $avp(attrs))`: what `dialplan` makes of a number."""
+    """Translate `dp_translate(1, "$rU/$rU", $avp(attrs))` into a dialplan lookup."""
     plan = as_int(argument(scope, call.arguments[0])).text
     more = "" if plan == "1" else f", plan={plan}"
     source, _, target = (first(scope, call, 1) or "$rU/$rU").partition("/")
@@ -784,31 +788,31 @@ def translate(scope: Scope, call: Call) -> Code:
 
 
 def add_path(scope: Scope, call: Call) -> Code:
-    """`add_path_received()`, `mid_registrar_save("location")` where that only mirrors."""
+    """Translate `add_path_received()`, and `mid_registrar_save()` in mirror mode, into Path."""
     if call.name == "mid_registrar_save":
         if scope.function.context != REQUEST or KEEPS_REGISTRATIONS in scope.constants:
             return scope.missing(
                 text_of(call), "this mid-registrar feature is not supported", CALLS
             )
-        if ADDS_PATH not in scope.constants:  # it has put itself into Contact
+        if ADDS_PATH not in scope.constants:  # the original rewrote Contact instead of adding Path
             scope.remark("the upstream registrar must support Path (RFC 3327)", CALLS)
     if scope.path.methods == {"REGISTER"}:
         scope.line("request.add_path()")
-    elif "REGISTER" in scope.path.methods:  # no other request has a Path
+    elif "REGISTER" in scope.path.methods:  # Path only applies to REGISTER
         is_register = method_in(scope, {"REGISTER"})
         scope.nodes.append(Fork(is_register, [Line("request.add_path()")], []))
     return TRUE
 
 
 def forget(scope: Scope, call: Call) -> Code:
-    """`avp_delete("$avp(x)")`."""
+    """Translate `avp_delete("$avp(x)")` into an assignment of None."""
     text = re.sub(r"/\w+$", "", first(scope, call))
     give(scope, text if text.startswith("$") else f"$avp({text})", NOTHING)
     return TRUE
 
 
 def route_exists(scope: Scope, call: Call) -> Code:
-    """`route_if_exists("X")`."""
+    """Translate `route_exists("X")` and `route_if_exists("X")` at conversion time."""
     if "$" in first(scope, call):
         return scope.missing(text_of(call), "the route name must be a constant", CALLS)
     is_there = ("route", first(scope, call)) in scope.blocks
@@ -818,7 +822,7 @@ def route_exists(scope: Scope, call: Call) -> Code:
 
 
 def sleep(scope: Scope, call: Call) -> Code:
-    """`usleep(1000)`."""
+    """Translate `sleep(1)` and `usleep(1000)` into `await request.sleep()`."""
     time = as_int(argument(scope, call.arguments[0]))
     if call.name != "usleep":
         seconds = time.text
@@ -831,7 +835,7 @@ def sleep(scope: Scope, call: Call) -> Code:
 
 
 def watch(scope: Scope, call: Call) -> Code:
-    """`handle_subscribe()`: busy lamps are there, other presence is not."""
+    """Translate `handle_subscribe()` for BLF; other presence functions are unsupported."""
     if call.name != "handle_subscribe" or "SUBSCRIBE" not in scope.path.methods:
         return scope.missing(text_of(call), "this needs a presence server", COMFORT)
     refusal: list[Node] = [Line("request.reply(489)")]
@@ -841,22 +845,22 @@ def watch(scope: Scope, call: Call) -> Code:
 
 
 def pipe(scope: Scope, call: Call) -> Code:
-    """`rl_check("name", 10)`."""
+    """Translate the rate limit check `rl_check("name", 10)` into `request.pipe()`."""
     name = as_text_argument(as_bytes(argument(scope, call.arguments[0])))
     limit = as_int(argument(scope, call.arguments[1])).text if len(call.arguments) > 1 else ""
     return Code(f"request.pipe({name}{', ' + limit if limit else ''})", BOOL)
 
 
 def media_question(scope: Scope, call: Call) -> Code:
-    """`sdp_with_media("video")`."""
+    """Translate `sdp_with_media("video")`; other media types are unsupported."""
     if first(scope, call) == "video":
         return Code("request.description.has_video", BOOL)
     return scope.missing(text_of(call), "request.description.streams", CALLS)
 
 
 def send_request(scope: Scope, call: Call) -> Code:
-    """`uac_req_send()`, after `$uac_req(method) = "NOTIFY"` and its like."""
-    for name in ("uac_apasswd", "uac_auser"):  # so that it is known next time who has set them
+    """Translate `uac_req_send()` and its `$uac_req(...)` assignments into `send_request()`."""
+    for name in ("uac_apasswd", "uac_auser"):  # so that the next pass knows which routes set them
         scope.keep(name).readers.add(scope.function.name)
     if scope.is_kept("uac_apasswd") or scope.is_kept("uac_auser"):
         return scope.missing(text_of(call), "configure a gateway with username and password", CALLS)
@@ -882,11 +886,11 @@ def send_request(scope: Scope, call: Call) -> Code:
     return TRUE
 
 
-SENDINGS: Final = "calls of uac_req_send()"  # one may send what was set for another
+SENDINGS: Final = "calls of uac_req_send()"  # one call may send values that were set for another
 
 
 def change_body(scope: Scope, call: Call) -> Code:
-    """`set_body("text", "text/plain")`, `remove_body()`."""
+    """Translate `set_body("text", "text/plain")` and `remove_body()`."""
     given = [as_text_argument(as_bytes(argument(scope, each))) for each in call.arguments]
     if given and call.name != "set_body":
         return scope.missing(text_of(call), "single parts of a body cannot be changed", CALLS)
@@ -994,7 +998,7 @@ _BY_FIRST: Final[dict[str, Handler]] = {
 
 
 def _handlers() -> dict[str, Handler]:
-    """For each name the function of the first name in its row."""
+    """Map each function name to its handler, shared by all names in its table row."""
     found: dict[str, Handler] = {}
     row: dict[str, Handler] = {}
     for name, word in CALLED.items():

@@ -1,4 +1,4 @@
-"""Pieces of Python, joined so that they read as if written by hand."""
+"""Generated Python expressions, combined and simplified so that they read naturally."""
 
 from __future__ import annotations
 
@@ -8,27 +8,28 @@ from functools import cache
 from typing import Final, NamedTuple
 
 ANY, BYTES, INT, BOOL, TEXT, NONE = "any", "bytes", "int", "bool", "text", "none"
-# How strongly a piece holds together.
+# Operator precedence levels, from tightest to loosest.
 ATOM, ADDED, COMPARED, NEGATED, AND, OR, GIVEN = 9, 6, 5, 4, 3, 2, 1
 
 
 class Code(NamedTuple):
-    """An expression, what it gives, and how strongly it holds together."""
+    """A generated Python expression with its value type and operator precedence."""
 
     text: str
     kind: str = ANY
     level: int = ATOM
 
     def within(self, level: int) -> str:
-        """The text as a part of something that holds more strongly."""
+        """Return the text, in parentheses if its precedence is lower than `level`."""
         return self.text if self.level >= level else f"({self.text})"
 
 
 TRUE: Final = Code("True", BOOL)
 FALSE: Final = Code("False", BOOL)
 NOTHING: Final = Code("None", NONE)
-UNFOUND: Final = Code("(-2 if request.is_unsupported else -1)", INT)  # what lookup() returns then
-BY_ROWS: Final = "(1 if answer.rows else "  # how that begins which a query of SQL returns
+# return code of a failed lookup()
+UNFOUND: Final = Code("(-2 if request.is_unsupported else -1)", INT)
+BY_ROWS: Final = "(1 if answer.rows else "  # prefix of the return code expression of an SQL query
 RETURNED: Final = re.compile(r"\((-?\d+) if ([\w.]+) else (-?\d+|\(.+\))\)")
 _OPPOSITES: Final = {
     "==": "!=",
@@ -54,7 +55,7 @@ _COMPARES: Final = re.compile(r" not in | in | is not None$| is None$|==|!=| [<>
 
 
 def both(left: Code, right: Code) -> Code:
-    """`left and right`."""
+    """Build `left and right`, simplifying constants and repeated terms."""
     if FALSE in (left, right):
         return FALSE if is_quiet(left) else Code(f"{left.within(AND)} and False", BOOL, AND)
     if left == TRUE:
@@ -64,7 +65,7 @@ def both(left: Code, right: Code) -> Code:
     first, *rest = split(right.within(AND), (" and ",))
     but = re.fullmatch(r'request\.method != ("\w+")', left.text)
     if but and _ONE_METHOD.match(first) and but[1] not in first:
-        return right  # which says more
+        return right  # `right` implies `left`
     if rest and is_quiet(left) and first in _terms(left.within(AND), " and "):
         right = Code("".join(rest).removeprefix(" and "), BOOL, AND)
     if none := _one_of(opposite(left), opposite(right)):
@@ -73,7 +74,7 @@ def both(left: Code, right: Code) -> Code:
 
 
 def either(left: Code, right: Code) -> Code:
-    """`left or right`."""
+    """Build `left or right`, simplifying constants and repeated terms."""
     if left == TRUE or (right == TRUE and is_quiet(left)):
         return TRUE
     if left == FALSE:
@@ -84,12 +85,12 @@ def either(left: Code, right: Code) -> Code:
 
 
 def _terms(text: str, sign: str) -> list[str]:
-    """What `and` or `or` joins."""
+    """Split an expression into the operands of its top-level `and` or `or`."""
     return [each.removeprefix(sign) for each in split(text, (sign,))]
 
 
 def split(text: str, signs: tuple[str, ...]) -> list[str]:
-    """A text before those signs that stand in no brackets and no quotes."""
+    """Split text before each of `signs` that is outside brackets and quotes."""
     parts, start, depth, quote, at = [], 0, 0, "", 0
     while at < len(text):
         char = text[at]
@@ -112,7 +113,7 @@ def split(text: str, signs: tuple[str, ...]) -> list[str]:
 
 
 def _one_of(left: Code, right: Code) -> Code | None:
-    """`x in (1, 2)` for `x == 1` and `x == 2`."""
+    """Merge `x == 1` and `x == 2` into `x in (1, 2)`; return None if they do not fit."""
     one, other = _EQUALS.fullmatch(left.text), _EQUALS.fullmatch(right.text)
     if not one or not other or one[1] != other[1] or not is_quiet(left):
         return None
@@ -123,7 +124,7 @@ def _one_of(left: Code, right: Code) -> Code | None:
 
 
 def opposite(value: Code) -> Code:
-    """`not value`, said as people say it."""
+    """Negate an expression, inverting its comparison operator where possible."""
     if value in (TRUE, FALSE):
         return FALSE if value == TRUE else TRUE
     if value.text.startswith("not ") and value.level == NEGATED:
@@ -138,7 +139,7 @@ def opposite(value: Code) -> Code:
 
 
 def narrowed(returned: Code, known: Code) -> Code:
-    """What a function has returned where a condition holds."""
+    """Simplify a conditional return code, given that the condition `known` is true."""
     ways = RETURNED.fullmatch(returned.text)
     if not ways or ways[2] not in (known.text, opposite(known).text):
         return returned
@@ -146,12 +147,12 @@ def narrowed(returned: Code, known: Code) -> Code:
 
 
 def is_quiet(value: Code) -> bool:
-    """Whether nothing happens when it is asked."""
+    """Return True if evaluating the expression has no side effects."""
     return not _ACTS.search(value.text)
 
 
 def quoted(text: str | bytes) -> str:
-    """A literal in double quotes; bytes if given bytes."""
+    """Return a Python str or bytes literal, in double quotes where possible."""
     plain = repr(text)
     mark = plain[-1]
     head = plain[: plain.index(mark)]
@@ -162,12 +163,12 @@ def quoted(text: str | bytes) -> str:
 
 
 def literal(text: str) -> Code:
-    """A text of the script as bytes."""
+    """Return a script string as a Python bytes literal."""
     return Code(quoted(text.encode("utf-8", "surrogateescape")), BYTES)
 
 
 def raw(pattern: str) -> str:
-    """A regular expression as a bytes literal without doubled backslashes."""
+    """Return a regular expression as a bytes literal, raw where that avoids doubled backslashes."""
     if '"' in pattern or "\n" in pattern or not pattern.isascii() or pattern.endswith("\\"):
         return quoted(pattern.encode())
     return f'rb"{pattern}"' if "\\" in pattern else f'b"{pattern}"'
@@ -182,25 +183,25 @@ def _constant(text: str) -> str | None:
 
 
 def constant(value: Code) -> str | None:
-    """What a literal of bytes or text says; None for anything else."""
+    """Return the value of a str or bytes literal, or None for any other expression."""
     return _constant(value.text)
 
 
 def as_text_argument(value: Code) -> str:
-    """As an argument that may be text as well as bytes: plain texts read better."""
+    """Return the code for a str-or-bytes argument, preferring a str literal for readability."""
     found = constant(value)
     is_plain = found is not None and found.isprintable() and value.text.startswith("b")
     return quoted(found) if found is not None and is_plain else value.text
 
 
 def in_bytes(argument: str) -> str:
-    """Such an argument where only bytes will do."""
+    """Return an argument's code with a str literal turned into a bytes literal."""
     found = _constant(argument)
     return argument if found is None else literal(found).text
 
 
 def as_bytes(value: Code) -> Code:
-    """The same value as bytes."""
+    """Convert an expression to one that yields bytes."""
     if value.kind == INT:
         if value.text.isdigit():
             return Code(f'b"{value.text}"', BYTES)
@@ -220,7 +221,7 @@ def as_bytes(value: Code) -> Code:
 
 
 def as_bool(test: Code) -> Code:
-    """A condition as a value, where it would give a match, a list or a text."""
+    """Convert a condition to a real bool, wrapping it in `bool()` if necessary."""
     is_plain = test in (TRUE, FALSE) or test.level in (COMPARED, NEGATED)
     if test.text.startswith("missing(") or (is_plain and test.kind == BOOL):
         return test
@@ -228,7 +229,7 @@ def as_bool(test: Code) -> Code:
 
 
 def as_int(value: Code) -> Code:
-    """The same value as a number."""
+    """Convert an expression to one that yields an int."""
     if value.kind in (INT, BOOL):
         return value
     if value.kind == "list":  # `lookup() == 1`
@@ -242,7 +243,7 @@ def as_int(value: Code) -> Code:
 
 
 def joined(parts: list[Code]) -> Code:
-    """Texts one after another: `b"sip:%b@%b" % (user, host)`."""
+    """Concatenate expressions into one bytes expression, like `b"sip:%b@%b" % (user, host)`."""
     form, values = "", []
     for part in parts:
         found = constant(part) if part.kind in (BYTES, TEXT) else None

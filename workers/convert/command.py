@@ -1,4 +1,4 @@
-"""`sipherd convert opensips.cfg -o my-conf`."""
+"""Implementation of the command `sipherd convert opensips.cfg -o my-conf`."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ _ENGINE: Final = re.compile(r"\s*(?:cfgengine|loadmodule\s+\"app_(?:lua|python|r
 
 
 def run(script: Path, folder: Path, names: list[str], program: str | None = None) -> int:
-    """Convert a script, say what has come of it, and where to look first; the exit status."""
+    """Convert a script, print a summary and the next steps, and return the exit status."""
     if not script.is_file():
         raise SipherdError(f"{script} is not a file: give the path of opensips.cfg or kamailio.cfg")
     defined = dict(_definition(each) for each in names)
@@ -38,7 +38,7 @@ def run(script: Path, folder: Path, names: list[str], program: str | None = None
 
 
 def _without_routes(script: Path) -> str:
-    """Why there is nothing to convert."""
+    """Return the error message that explains why a script has no routes to convert."""
     for number, line in enumerate(read(script).split("\n"), 1):
         if _ENGINE.match(line):
             said = f"{script}:{number}: the routing logic is in an external script: {line.strip()}."
@@ -52,7 +52,7 @@ def _definition(text: str) -> tuple[str, str]:
 
 
 def write(made: Made, folder: Path) -> None:
-    """Write the files of a conversion; what is there already may have been worked on."""
+    """Write the files of a conversion, refusing to overwrite any that already exist."""
     folder.mkdir(parents=True, exist_ok=True)
     files = {name: folder / name for name in (*made.files, "test_routing.py")}
     for path in files.values():

@@ -1,4 +1,4 @@
-"""`sipherd convert --compare kamailio`: the old server and this one, with one script and calls."""
+"""`sipherd convert --compare`: plays the same calls to the original server and to sipherd."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ PROGRAMS: Final = {
     "kamailio": "-f {file} -DD -E -M 8 -m 64 -Y {folder} -P {folder}/pid -w {folder}",
     "opensips": "-f {file} -F -E -M 8 -m 64 -P {folder}/pid -w {folder}",
 }
-# A network of their own, and a kernel that ends all of them with us.
+# Run in separate network and PID namespaces, so the kernel kills them all when this process exits.
 ALONE: Final = [
     "setpriv",
     "--pdeathsig",
@@ -53,7 +53,7 @@ _NUMBER: Final = re.compile(r"\$rU\s*(==|=~)\s*[\"']([^\"'$]+)[\"']")
 
 
 def compare(script: Path, defined: dict[str, str], program: str) -> bool:
-    """Play the same to both, and print where they differ; whether they do not."""
+    """Run the same scenarios against both servers and print the results; True if identical."""
     if program not in PROGRAMS:
         raise SipherdError(f"{program} is not one of {', '.join(PROGRAMS)}")
     if not shutil.which(program) or not shutil.which("unshare"):
@@ -82,7 +82,9 @@ def compare(script: Path, defined: dict[str, str], program: str) -> bool:
 
 
 def _plan(made: Made, read: Preprocessor) -> dict[str, Any]:
-    """Where the server listens, and what its conditions ask for."""
+    """Build the test plan: the listening address and the numbers, methods and peers in the
+    script.
+    """
     settings = tomllib.loads(made.files["sipherd.toml"])
     address = settings["listen"]["udp"][0].partition("=")[0]
     host, _, port = address.rpartition(":")
@@ -115,7 +117,7 @@ def _is_reachable(host: str) -> bool:
 
 
 def _example(pattern: str) -> str:
-    """Something short that a usual pattern of numbers means; empty if it cannot be told."""
+    """Return a short string that matches a simple number pattern, or "" if none is found."""
     text = pattern.strip("^$").replace("\\+", "+")
     text = re.sub(r"\(([^()|]*)\|[^()]*\)", r"\1", text)
     text = re.sub(r"\[\^?(.)[^\]]*\]", r"\1", text).replace("\\d", "1").replace(".", "1")
@@ -128,7 +130,7 @@ def _example(pattern: str) -> str:
 
 
 def _old(folder: Path, read: Preprocessor, plan: dict[str, Any], program: str) -> list[str]:
-    """The script for its own server: at our address, with text files for databases."""
+    """Write the original script adapted to the test address and db_text; return its command."""
     tables = folder / "tables"
     if TABLES.is_dir():
         shutil.copytree(TABLES, tables)
@@ -161,7 +163,7 @@ def _old(folder: Path, read: Preprocessor, plan: dict[str, Any], program: str) -
 
 
 def _write_readable(lines: list[Line], program: str, file: Path) -> None:
-    """Write the script, without the modules that are not there; an error if that is not enough."""
+    """Write the script without uninstalled modules; raise `SipherdError` if it does not parse."""
     text = "\n".join(line.text for line in lines) + "\n"
     missing: list[str] = []
     for _ in range(MOST_MISSING):
@@ -184,7 +186,7 @@ _WRONG: Final = re.compile(r"\(\): (.*)\n.*parse error in config file .*, line (
 
 
 def _new(folder: Path, made: Made, plan: dict[str, Any]) -> list[str]:
-    """Our side of it: a database with the same users, and no media engine."""
+    """Set up sipherd with the same users and no media relay; return its command line."""
     settings = tomllib.loads(made.files["sipherd.toml"])
     url = f"sqlite:///{folder / 'sipherd.db'}"
     for section in ("media", "tls", "trace", "push"):
@@ -211,7 +213,7 @@ def _run(command: list[str], given: str = "") -> None:
 
 
 def _tell(told: dict[str, Any], program: str) -> bool:
-    """Print each step: once where both do the same, else what each has sent to whom."""
+    """Print each step's result for both servers; return True if no step differs."""
     for name, steps in told.items():
         if isinstance(steps, str):
             raise SipherdError(f"{name} does not start with this script: {steps}")

@@ -1,4 +1,4 @@
-"""A whole conversion: one script in, four files out."""
+"""Runs a complete conversion of one script into a policy, settings and a report."""
 
 from __future__ import annotations
 
@@ -21,19 +21,19 @@ from workers.convert.tokens import Source
 
 
 class Made(NamedTuple):
-    """What a conversion gives."""
+    """Result of a conversion: the generated files, the per-line verdicts and a summary."""
 
     files: dict[str, str]
     told: list[Told]
     summary: str
-    remarks: list[str]  # on no line in particular
+    remarks: list[str]  # general notes that belong to no line
     domain: str
     has_routes: bool
-    mode: int  # of the files: a database's password is as well hidden as it was
+    mode: int  # file mode, so a database password stays as protected as it was
 
 
 def convert(script: Path, defined: dict[str, str]) -> Made:
-    """Convert a script with all that it includes."""
+    """Convert a script, including the files it includes, and return the result."""
     read = Preprocessor(script, defined)
     source = Source(read.lines, read.defined)
     parsed = Script(source)
@@ -106,7 +106,7 @@ NO_ENGINE: Final = (
     "Set [media] rtpengine in sipherd.toml: without it, media flows directly between endpoints."
 )
 
-# Routes to which no request comes from outside.
+# Route types that are not triggered by an incoming request.
 BY_ITSELF: Final = words("event_route timer_route startup_route local_route error_route")
 
 
@@ -119,9 +119,9 @@ def _why_idle(kind: str, name: str) -> str:
 
 
 def tell(read: Preprocessor, account: Account, source: Source) -> tuple[list[Told], int]:
-    """Each line that says something with what became of it, and how many say nothing."""
+    """Return each significant script line with its verdict, and the number of other lines."""
     said = {row for token in source.tokens for row in range(token.row, token.last + 1)}
-    verdicts: dict[str, list[Entry]] = {}  # a line may be included twice, or be a macro of m4
+    verdicts: dict[str, list[Entry]] = {}  # a line may be included twice or come from an m4 macro
     for row, entries in enumerate(account.entries()):
         if row in said and read.lines[row].text.strip():
             found = entries or [Entry(CARRIED, "part of the enclosing block")]
@@ -139,7 +139,7 @@ def tell(read: Preprocessor, account: Account, source: Source) -> tuple[list[Tol
 
 
 def _as_one(entries: list[Entry]) -> Entry:
-    """All decisions, at the cost of the dearest; else what is carried over, or the first."""
+    """Merge a line's verdicts: all open decisions at the highest severity, else the best one."""
     decisions = [each for each in entries if each.verdict == DECIDE]
     if not decisions:
         return min(entries, key=lambda each: each.verdict != CARRIED)
@@ -148,5 +148,5 @@ def _as_one(entries: list[Entry]) -> Entry:
 
 
 def _once(lines: list[Line]) -> list[Line]:
-    """A file that is included twice has its lines once."""
+    """Remove the duplicate lines of files that are included more than once."""
     return list({(line.file, line.number): line for line in lines}.values())

@@ -1,4 +1,4 @@
-"""Conditions and values: what is known already is not asked again."""
+"""Translation of conditions and values, folding whatever is known at conversion time."""
 
 from __future__ import annotations
 
@@ -76,7 +76,7 @@ ON_ITS_OWN: Final = "move it into a separate condition"
 
 
 def condition(scope: Scope, value: Expression) -> Code:
-    """A condition as Python, folded as far as it is known."""
+    """Translate a script condition into Python, folding the parts whose result is known."""
     if isinstance(value, Unary):
         if value.sign == "!":
             return opposite(condition(scope, value.value))
@@ -95,12 +95,12 @@ def condition(scope: Scope, value: Expression) -> Code:
     code = _whether_there(scope, value)
     is_text = isinstance(value, Variable) and code.kind in (BYTES, INT, ANY)
     if is_text and KAMAILIO in scope.constants and "missing(" not in code.text:
-        return _plain(">", code, Code("0", INT))  # where a text that is no number does not count
+        return _plain(">", code, Code("0", INT))  # in Kamailio, a non-numeric string is false
     return truth(code)
 
 
 def _whether_there(scope: Scope, value: Expression) -> Code:
-    """A value of which nothing is asked but whether there is one."""
+    """Translate a value that is only tested for presence, omitting notes about its content."""
     marks, code = len(scope.account.marks), scope.value(value)
     if isinstance(value, Variable) and parts(value.text).base in ONLY_THERE:
         del scope.account.marks[marks:]
@@ -108,7 +108,7 @@ def _whether_there(scope: Scope, value: Expression) -> Code:
 
 
 def _chained(scope: Scope, value: Binary) -> Code:
-    """`a && b`: b is asked only of those for which a holds."""
+    """Translate `a && b` or `a || b`, with `b` under the facts that `a` implies."""
     is_and = value.sign == "&&"
     left = condition(scope, value.left)
     if left == (TRUE if is_and else FALSE):  # such as `!record_route() || ...`
@@ -119,10 +119,10 @@ def _chained(scope: Scope, value: Binary) -> Code:
     scope.conditional += 1
     try:
         right = condition(scope, value.right) if scope.path else (TRUE if is_and else FALSE)
-        if scope.path != asked:  # lookup() or a route has been asked for some of them
+        if scope.path != asked:  # lookup() or a route was called for some request kinds
             after = start.joined(scope.path)
     except Entangled:
-        scope.nodes[:] = nodes  # with a line that another was to replace
+        scope.nodes[:] = nodes  # undo any change that `b` made to earlier lines
         right = scope.missing(text_of(value.right), ON_ITS_OWN)
     finally:
         scope.conditional -= 1
@@ -131,7 +131,7 @@ def _chained(scope: Scope, value: Binary) -> Code:
 
 
 def truth(code: Code) -> Code:
-    """Whether a value counts as true."""
+    """Fold a constant expression into `TRUE` or `FALSE`; return any other unchanged."""
     if code.kind == NONE:
         return FALSE
     found = constant(code)
@@ -143,7 +143,7 @@ def truth(code: Code) -> Code:
 
 
 def compared(scope: Scope, value: Binary) -> Code:
-    """`a == b`, `a =~ "pattern"`, `a < 5`."""
+    """Translate a comparison such as `a == b`, `a =~ "pattern"` or `a < 5`."""
     is_negated = value.sign in ("!=", "!~", "ine")
     sign = {"!=": "==", "!~": "=~", "ine": "ieq"}.get(value.sign, value.sign)
     plain = Binary(sign, value.left, value.right)
@@ -200,7 +200,7 @@ def _compared(scope: Scope, value: Binary) -> Code:
         and right.text in _OWN_NAMES
         and "user.name" in (left.text, right.text)
     ):
-        return TRUE  # authorize() lets nobody speak for another
+        return TRUE  # authorize() already rejects a mismatched identity
     named = parts(value.left.text) if isinstance(value.left, Variable) else None
     is_kept = named is not None and (named.base in OWN or bool(named.changes))
     if value.sign == "==" and (is_kept or INT not in (left.kind, right.kind)):
@@ -215,7 +215,7 @@ def _compared(scope: Scope, value: Binary) -> Code:
 
 
 def _equal(scope: Scope, left: Code, right: Code) -> Code:
-    """`a == b`: OpenSIPS takes no notice of the case of letters, and Kamailio goes by the left."""
+    """Translate `a == b`: OpenSIPS ignores case, and Kamailio uses the left operand's type."""
     is_kamailio, said = KAMAILIO in scope.constants, constant(right)
     if INT in (left.kind, right.kind) and BYTES in (left.kind, right.kind):
         if said is not None and not re.fullmatch(r"\s*-?\d+\s*", said):
@@ -230,7 +230,8 @@ def _equal(scope: Scope, left: Code, right: Code) -> Code:
         return _plain("==", *sides)
     if said is None or said.lower() == said.upper() or constant(left) is not None:
         return _plain("==", left, right)
-    if left.text.endswith(".host"):  # which is in small letters; no host is called NODE_IP
+    # already lower case; keep placeholders such as NODE_IP unchanged
+    if left.text.endswith(".host"):
         return _plain("==", left, literal(said if "_" in said else said.lower()))
     if left.kind == TEXT and "transport" in left.text and not is_kamailio:
         return _plain("==", left, literal(said.lower()))
@@ -240,7 +241,7 @@ def _equal(scope: Scope, left: Code, right: Code) -> Code:
 
 
 def lowered(value: Code) -> Code:
-    """A text in small letters."""
+    """Return code that converts a value to lower-case bytes."""
     return Code(f"{as_bytes(value).within(ATOM)}.lower()", BYTES)
 
 
@@ -254,33 +255,33 @@ _OWN_NAMES: Final = frozenset(
 
 
 def _returned(scope: Scope, value: Binary, asked: Code, number: Code) -> Code:
-    """`f() == 1`: within a condition a function counts as 1 or 0, whatever it has returned."""
+    """Translate `f() == 1`: in a condition, a function counts as 1 or 0, whatever it returns."""
     yes, no = (_plain(value.sign, Code(each, INT), number) for each in ("1", "0"))
     if yes == no:
         told = "always" if yes == TRUE else "never"
         scope.remark(f"{text_of(value)} was {told} true: a condition yields only 1 or 0", SAFETY)
-        scope.effect(asked)  # whatever else a route does, it did
+        scope.effect(asked)  # keep the call's side effects
         return yes
     return asked if yes == TRUE else opposite(asked)
 
 
 def _is_null(scope: Scope, variable: Variable, code: Code) -> Code:
-    """`$x == $null`."""
+    """Translate the null test `$x == $null`."""
     named = parts(variable.text)
     if named.base == "var" and KAMAILIO in scope.constants:
-        return FALSE  # there a $var() is never null, but 0
+        return FALSE  # in Kamailio a $var() is never null; it defaults to 0
     if code.text.startswith("request.table("):
         return Code(f"{code.text} is None", BOOL, COMPARED)
     if named.base in OWN and code.kind in (INT, ANY) and not named.changes:
         name = name_in(scope, named)
         if name not in scope.results and "missing(" not in code.text:
-            scope.keep(name).may_be_none = True  # so that it has no value until it gets one
+            scope.keep(name).may_be_none = True  # so that it starts as None
             return Code(f'{code.text} in (None, b"")', BOOL, COMPARED)
     return opposite(header_there(code) or truth(code))
 
 
 def _plain(sign: str, left: Code, right: Code) -> Code:
-    """Two values of one kind."""
+    """Build a comparison, converting both operands to one type and folding constants."""
     ways = RETURNED.fullmatch(left.text)
     if ways and right.text.lstrip("-").isdigit():
         yes, no = (_plain(sign, Code(each, INT), right) for each in (ways[1], ways[3]))
@@ -288,7 +289,7 @@ def _plain(sign: str, left: Code, right: Code) -> Code:
         if yes == no:
             return yes
         return either(asked, no) if yes == TRUE else both(opposite(asked), no)
-    is_text = left.kind in (BYTES, ANY) and constant(left) is None  # which may be no number at all
+    is_text = left.kind in (BYTES, ANY) and constant(left) is None  # it may not be numeric at all
     if sign == "==" and is_text and re.fullmatch(r"\d+", right.text):
         left = as_bytes(left)
         among = 'in (b"", b"0")' if right.text == "0" else f'== b"{right.text}"'
@@ -321,7 +322,7 @@ def _ours(scope: Scope, word: str) -> Code:
         return Code("request.is_from_us", BOOL)
     if word == "dst_ip":
         return TRUE
-    if word in ("src_ip", "$si"):  # a server beside this one, at another port
+    if word in ("src_ip", "$si"):  # another server on this host, at a different port
         return Code("request.source.host in [each[0] for each in LISTENERS]", BOOL, COMPARED)
     if word in ("uri", "$ru", "$rd"):
         return is_for_us(scope)
@@ -333,7 +334,7 @@ def _ours(scope: Scope, word: str) -> Code:
 
 
 def _from_network(scope: Scope, value: Binary) -> Code:
-    """`src_ip == 10.0.0.0/8`."""
+    """Translate a source address test such as `src_ip == 10.0.0.0/8`."""
     if value.left.text != "src_ip":  # type: ignore[union-attr]
         return scope.missing(text_of(value), "use request.listener for the local address", SAFETY)
     right = value.right
@@ -357,7 +358,7 @@ def _from_network(scope: Scope, value: Binary) -> Code:
 
 
 def value_of(scope: Scope, value: Expression) -> Code:
-    """What an expression gives."""
+    """Translate a script expression into the Python code for its value."""
     if isinstance(value, Variable):
         return read(scope, value.text)
     if isinstance(value, Literal):
@@ -396,24 +397,25 @@ def value_of(scope: Scope, value: Expression) -> Code:
     if value.sign in _DIVIDES and not (_is_counted(left) and re.match("[1-9]", right.text)):
         return Code(f"{_DIVIDES[value.sign]}({left.text}, {right.text})", INT)
     sign = "//" if value.sign == "/" else value.sign
-    level = COMPARED if sign in ("&", "|", "^", "<<", ">>") else ADDED  # which hold less than a sum
+    # these bind less tightly than +
+    level = COMPARED if sign in ("&", "|", "^", "<<", ">>") else ADDED
     return Code(f"{left.within(ADDED + 1)} {sign} {right.within(ADDED + 1)}", INT, level)
 
 
-# Both servers round towards 0 and go on after a division by 0; Python rounds down, and stops.
+# Both servers round towards 0 and survive division by zero; Python rounds down and raises.
 _DIVIDES: Final = {"/": "quotient", "%": "remainder"}
 _COUNTED: Final = re.compile(r"\(*(?:\d+\b|len\(|int\(time\.|request\.(?:uri|source|message)\.)")
 
 
 def _is_counted(code: Code) -> bool:
-    """Whether a number can be told never to be negative."""
+    """Return True if a numeric expression is known never to be negative."""
     terms = re.split(r" (?://|[%*+]) ", code.text)
     return " - " not in code.text and all(_COUNTED.match(each) for each in terms)
 
 
 def _summands(value: Expression) -> list[Expression]:
     if isinstance(value, Binary) and value.sign == "+":
-        return [*_summands(value.left), value.right]  # which may be a sum in brackets
+        return [*_summands(value.left), value.right]  # the right operand may be a parenthesized sum
     return [value]
 
 
@@ -432,7 +434,7 @@ _WORDS: Final = {
     "wss": Code('"wss"', TEXT),
     "max_len": Code("65535", INT),
 }
-_VARIABLES: Final = {  # that are called otherwise as words
+_VARIABLES: Final = {  # keywords and their equivalent pseudo-variables
     "uri": "$ru",
     "from_uri": "$fu",
     "to_uri": "$tu",
@@ -447,7 +449,7 @@ _VARIABLES: Final = {  # that are called otherwise as words
 
 
 def _literal(scope: Scope, value: Literal) -> Code:
-    """A text, a number, or a word that stands for something."""
+    """Translate a string, number, defined name or keyword into Python code."""
     text = value.text
     if value.kind == NUMBER:
         return Code(str(number_in(text)), INT)

@@ -1,4 +1,4 @@
-"""What a script asks others: databases and web servers."""
+"""Translation of a script's SQL queries and HTTP requests."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ from workers.convert.variables import (
 
 
 def query(scope: Scope, call: Call) -> Code:
-    """SQL: values pasted into a statement travel beside it."""
+    """Translate an SQL call, turning values interpolated into the statement into parameters."""
     at = 0 if _VERB.match(first(scope, call)) or len(call.arguments) < 2 else 1
     statement = first(scope, call, at)
     statement = _EMPTIES.sub("DELETE FROM ", statement)
@@ -55,11 +55,12 @@ def query(scope: Scope, call: Call) -> Code:
     given = "".join(f", {name}={value}" for name, value in values.items())
     asked = f"await request.{'sql_query' if reads else 'sql_execute'}({quoted(made)}{given})"
     results, columns = first(scope, call, at + 1), _columns(made) or []
-    if len(set(columns)) < len(columns):  # a row has its values by these names
+    if len(set(columns)) < len(columns):  # result rows are keyed by column name
         return scope.missing(text_of(call), "duplicate column name: rename one with AS", CALLS)
-    if reads and (results or not at):  # without a row Kamailio's sqlops succeeds, the others fail
+    # with no rows, Kamailio's sqlops succeeds and the other modules fail
+    if reads and (results or not at):
         scope.rc = Code(f"{BY_ROWS}({2 if at else -2} if answer.ok else -1))", INT)
-    if results and not results.startswith(("$", "(")):  # a result by name, as in Kamailio
+    if results and not results.startswith(("$", "(")):  # a named result set, as in Kamailio
         scope.line(f"answer = {asked}")
         scope.write(answer_name(results), Code("answer", ANY))
         key, names = f"columns of {results}", " ".join(columns)
@@ -81,7 +82,7 @@ def query(scope: Scope, call: Call) -> Code:
 
 
 def _has_another(scope: Scope, target: str) -> bool:
-    """Whether a variable may hold something already, which stays where no row is found."""
+    """Return True if a variable may already have a value that an empty result must preserve."""
     named = parts(target)
     name = name_in(scope, named)
     if named.base not in OWN or scope.keep(name).writers:
@@ -102,7 +103,10 @@ _PASTED: Final = re.compile(r"'((?:[^']|'')*)'|(\$\((?:[^()]|\([^()]*\))*\)|\$\w
 
 
 def _with_values(scope: Scope, statement: str, values: dict[str, str]) -> str | None:
-    """`:name` in place of each text and variable; None if a variable is no value."""
+    """Replace strings and variables in a statement with `:name` parameters, added to `values`.
+
+    Returns None if a variable is used as something other than a value, such as a table name.
+    """
     out, at = "", 0
     for found in _PASTED.finditer(statement):
         before = statement[at : found.start()]
@@ -138,12 +142,12 @@ _NAMES: Final = {
 }
 
 
-# Databases do not agree on what they call a sum, nor on what becomes of capitals.
+# Only plain lower-case names: databases differ in how they name expressions and fold case.
 _COLUMN: Final = re.compile(r"(?:.*\s(?i:as)\s+|[\w.`\"]*\.)?[`\"]?([a-z_][a-z0-9_]*)[`\"]?")
 
 
 def _columns(statement: str) -> list[str] | None:
-    """The names of the columns that a SELECT gives; None if they cannot be told."""
+    """Return the column names of a SELECT, or None if they cannot be determined."""
     found = re.match(r"select\s+(?:distinct\s+)?(.*?)\s+from\b", statement, re.I)
     if not found:
         return None
@@ -157,7 +161,7 @@ def _columns(statement: str) -> list[str] | None:
 
 
 def user_exists(scope: Scope, call: Call) -> Code:
-    """`db_does_uri_exist()`, `is_subscriber("$fu", "subscriber", "1")`."""
+    """Translate `db_does_uri_exist()` and `is_subscriber()` into a subscriber table query."""
     scope.line(
         'answer = await request.sql_query("SELECT username FROM subscriber WHERE username = :name",'
         f" name={_user_of(scope, first(scope, call))})"
@@ -166,7 +170,7 @@ def user_exists(scope: Scope, call: Call) -> Code:
 
 
 def in_group(scope: Scope, call: Call) -> Code:
-    """`db_is_user_in("From", "int")`: a row of the table `grp`."""
+    """Translate `db_is_user_in("From", "int")` into a query of the `grp` table."""
     group = as_text_argument(as_bytes(argument(scope, call.arguments[1])))
     scope.line(
         "answer = await request.sql_query("
@@ -177,7 +181,7 @@ def in_group(scope: Scope, call: Call) -> Code:
 
 
 def _user_of(scope: Scope, which: str) -> str:
-    """The user of a part of the request, by its name or URI."""
+    """Return the code for the user name in a request field, given its name or a URI."""
     known = {"from": "$fU", "to": "$tU", "credentials": "$au", "request-uri": "$rU", "": "$rU"}
     known |= {"$ru": "$rU", "$fu": "$fU", "$tu": "$tU"}
     if which.lower() in known:
@@ -186,7 +190,7 @@ def _user_of(scope: Scope, which: str) -> str:
 
 
 def web(scope: Scope, call: Call) -> Code:
-    """`rest_get(url, $var(body))`, `http_client_query(url, "$var(result)")`."""
+    """Translate `rest_get()`, `rest_post()` and `http_client_query()` into HTTP lookups."""
     if call.name == "http_async_query":
         return scope.missing(
             text_of(call), "use await request.http_get(url) and continue after it", CALLS

@@ -1,4 +1,4 @@
-"""After which answers a failure_route takes the next gateway: relay_to() does that by itself."""
+"""Finds the status codes on which a failure_route fails over, for `relay_to()`'s arguments."""
 
 from __future__ import annotations
 
@@ -27,12 +27,12 @@ from workers.convert.scope import Scope
 from workers.convert.switches import as_conditions
 from workers.convert.variables import posix
 
-TRY_NEXT: Final = {408, 500, 502, 503, 504}  # what relay_to() does unless told otherwise
+TRY_NEXT: Final = {408, 500, 502, 503, 504}  # the default of relay_to()
 
 
 @cache
 def statuses_of(pattern: str) -> tuple[int, ...] | None:
-    """The answers that a regular expression means; None if it has a variable, or is none."""
+    """Return the status codes that a regular expression matches; None if dynamic or invalid."""
     if re.search(r"\$\(?[A-Za-z]", pattern):
         return None
     try:
@@ -57,7 +57,7 @@ _SIGNS: Final[dict[str, Callable[[int, int], bool]]] = {
 
 
 def holds(scope: Scope, test: Expression, status: int) -> bool | None:
-    """Whether a condition holds after this answer; None: it asks for something else."""
+    """Evaluate a condition for a response status; None if it depends on anything else."""
     if isinstance(test, Unary) and test.sign == "!":
         inner = holds(scope, test.value, status)
         return None if inner is None else not inner
@@ -85,7 +85,10 @@ def holds(scope: Scope, test: Expression, status: int) -> bool | None:
 def tries_next(
     scope: Scope, statements: list[Statement], status: int, depth: int = 0
 ) -> bool | None:
-    """Whether the next gateway is taken after this answer; None: the end is not reached either."""
+    """Return True if these statements try the next gateway after a response with `status`.
+
+    False means that they exit without doing so; None means that execution may continue after them.
+    """
     for each in statements:
         asked = each.test if isinstance(each, If | While) else getattr(each, "value", None)
         holding = holds(scope, asked, status) if asked else False
@@ -102,7 +105,7 @@ def tries_next(
 
 
 def _ways(statement: Statement, holding: bool | None) -> list[list[Statement]]:
-    """What may be run within a statement, if its condition holds, or not, or perhaps."""
+    """Return the branches of a statement that may run, given its condition's value or None."""
     if isinstance(statement, Switch):
         return [as_conditions(statement, statement.value)]
     if isinstance(statement, While) and holding is not False:
@@ -115,14 +118,16 @@ def _ways(statement: Statement, holding: bool | None) -> list[list[Statement]]:
 
 
 def _is_next(scope: Scope, call: Call) -> bool:
-    """Whether a call takes the next gateway of the same set; another set is another relay."""
+    """Return True if a call selects the next gateway of the same set; another set is a new
+    relay.
+    """
     if call.name not in ("load_balance", "lb_start"):
         return call.name in NEXT
     return first(scope, call) in _balanced(scope)
 
 
 def _balanced(scope: Scope) -> set[str]:
-    """The sets of load_balancer that requests have been given to."""
+    """Return the load_balancer groups that the script routes requests to."""
     kept = scope.kept.get(BALANCED)
     return kept.kinds if kept else set()
 
@@ -131,7 +136,7 @@ BALANCED: Final = "groups of load_balancer"
 
 
 def _asks_for_next(scope: Scope, value: Expression, status: int, depth: int) -> bool:
-    """Whether it takes the next gateway, by itself or by a route."""
+    """Return True if an expression selects the next gateway, directly or through a route."""
     for call in (each for each in parts_of(value) if isinstance(each, Call)):
         if _is_next(scope, call):
             return True
@@ -143,7 +148,7 @@ def _asks_for_next(scope: Scope, value: Expression, status: int, depth: int) -> 
 
 
 def as_set(statuses: set[int]) -> str:
-    """`{408, *range(500, 600)}`."""
+    """Format status codes as a Python set literal, such as `{408, *range(500, 600)}`."""
     parts, rest = [], sorted(statuses)
     while rest:
         end = 1
@@ -158,7 +163,7 @@ def as_set(statuses: set[int]) -> str:
 
 
 def next_after(scope: Scope, armed: list[str]) -> str:
-    """By the failure_route: how many gateways are tried, and after which answers."""
+    """Return the `relay_to()` failover argument that matches the armed failure_routes."""
     key = ",".join([*armed, *sorted(_balanced(scope))])
     if key not in scope.tries:
         bodies = [

@@ -1,6 +1,7 @@
-"""What is known of a request at one place of the script: by method, and whether a call is up.
+"""Flow analysis: what is known about a request at one point of the script.
 
-So `is_method("INVITE")` behind `if (!is_method("INVITE")) return;` is no question any more.
+Facts are kept per method and per in-dialog or out-of-dialog. So `is_method("INVITE")` after `if
+(!is_method("INVITE")) return;` folds to True.
 """
 
 from __future__ import annotations
@@ -15,26 +16,29 @@ from workers.convert.mappings import words
 METHODS: Final = words(
     "INVITE REGISTER OPTIONS MESSAGE SUBSCRIBE NOTIFY PUBLISH BYE UPDATE INFO REFER PRACK other"
 )
-Key = tuple[str, bool]  # a method, and whether it belongs to a call that is up
+Key = tuple[str, bool]  # a request kind: its method and whether it is in-dialog
 
 
 class Fact(NamedTuple):
-    """What has been done on one way to a place."""
+    """The routing state of a request on one execution path through the script."""
 
-    where: str = ""  # where relay() goes: a variable, or nothing for the Request-URI
-    uri: str = ""  # what holds the Request-URI: a variable, or nothing for the one that came
+    where: str = ""  # variable with the relay destination; "" for the Request-URI
+    uri: str = ""  # variable with the current Request-URI; "" for the received one
     failure: str = ""  # the failure_route that is armed
     branch: str = ""
-    acted: bool = False  # answered or sent on
-    extended: bool = False  # append_to_reply() has prepared headers of its answer
-    failed: bool = False  # a failure_route has it, and may answer anew
+    acted: bool = False  # a final response was sent or the request was relayed
+    extended: bool = False  # append_to_reply() has added response headers
+    failed: bool = False  # in a failure_route, which may send another response
 
 
 Facts = frozenset[Fact]
 
 
 class Path:
-    """The ways by which requests can come here, by their kind; without any, nothing can."""
+    """The possible `Fact` sets at one point of the script, per request kind.
+
+    An empty state is false and means that the point is unreachable.
+    """
 
     __slots__ = ("facts",)
 
@@ -50,13 +54,13 @@ class Path:
     __hash__ = None  # type: ignore[assignment]
 
     def copy(self) -> Path:
-        """The same, to go on from."""
+        """Return an independent copy of this state."""
         return Path(self.facts)
 
     def joined(self, other: Path) -> Path:
-        """Where two ways meet."""
+        """Return the union of two states, at a point where two paths merge."""
         made = dict(self.facts)
-        known: dict[tuple[Facts, Facts], Facts] = {}  # most kinds of requests have gone alike
+        known: dict[tuple[Facts, Facts], Facts] = {}  # cache: most request kinds share their facts
         for key, facts in other.facts.items():
             mine = made.get(key, facts)
             if mine is not facts:
@@ -69,7 +73,7 @@ class Path:
         return Path(made)
 
     def widened(self, ever: Iterable[set[str | bool]] = ()) -> Path:
-        """The same as if all that may have been done, or `ever` was, could be done together."""
+        """Return a state with every combination of its field values and those in `ever`."""
         known: dict[Facts, Facts] = {}
         more = list(ever) or [set()] * len(Fact._fields)
         for facts in self.facts.values():
@@ -80,11 +84,11 @@ class Path:
         return Path({key: known[facts] for key, facts in self.facts.items()})
 
     def only(self, holds: Callable[[Key], bool]) -> Path:
-        """Of the requests those for which something holds."""
+        """Return the state restricted to the request kinds that satisfy a predicate."""
         return Path({key: facts for key, facts in self.facts.items() if holds(key)})
 
     def going(self, where: Iterable[str]) -> Path:
-        """Those that go to one of these."""
+        """Return the state restricted to the paths whose destination is in `where`."""
         named = set(where)
         found = {
             key: frozenset(fact for fact in facts if fact.where in named)
@@ -93,7 +97,7 @@ class Path:
         return Path({key: facts for key, facts in found.items() if facts})
 
     def turn(self, change: Callable[[Fact], Iterable[Fact]]) -> None:
-        """Something is done to all that come here."""
+        """Replace each fact, in place, with the facts that `change` returns for it."""
         known: dict[Facts, Facts] = {}
         for key, facts in self.facts.items():
             if facts not in known:
@@ -101,28 +105,28 @@ class Path:
             self.facts[key] = known[facts]
 
     def change(self, **fields: str | bool) -> None:
-        """The same, with what is so from now on."""
+        """Set the given fields in every fact, in place."""
         self.turn(lambda fact: [fact._replace(**fields)])  # type: ignore[arg-type]
 
     @property
     def methods(self) -> set[str]:
-        """Those that can come here."""
+        """The request methods that can reach this point."""
         return {method for method, _ in self.facts}
 
     @property
     def in_dialog(self) -> bool | None:
-        """Whether a call is up; None: either."""
+        """True if all requests here are in-dialog, False if none is, None if both occur."""
         found = {up for _, up in self.facts}
         return found.pop() if len(found) == 1 else None
 
     @property
     def where(self) -> set[str]:
-        """Where they may go."""
+        """The variables that may hold the relay destination; "" means the Request-URI."""
         return {fact.where for facts in set(self.facts.values()) for fact in facts}
 
     @property
     def uris(self) -> set[str]:
-        """What may hold the Request-URI."""
+        """The variables that may hold the Request-URI; "" means the received one."""
         return {fact.uri for facts in set(self.facts.values()) for fact in facts}
 
     @property
@@ -132,40 +136,40 @@ class Path:
 
     @property
     def branches(self) -> set[str]:
-        """The same of branch_routes."""
+        """The branch_routes that may be armed; "" if there may be none."""
         return {fact.branch for facts in set(self.facts.values()) for fact in facts}
 
     @property
     def acted(self) -> set[bool]:
-        """Whether they may have been answered or sent on."""
+        """The possible values of whether the request was already replied to or relayed."""
         return {fact.acted for facts in set(self.facts.values()) for fact in facts}
 
     @property
     def may_have_failed(self) -> bool:
-        """Whether some come from a failure_route."""
+        """True if some paths come from a failure_route."""
         return any(fact.failed for facts in set(self.facts.values()) for fact in facts)
 
     @property
     def extended(self) -> set[bool]:
-        """Whether append_to_reply() may have prepared headers of their answers."""
+        """The possible values of whether append_to_reply() has added response headers."""
         return {fact.extended for facts in set(self.facts.values()) for fact in facts}
 
 
 def done_in(paths: Iterable[Path | None]) -> list[set[str | bool]]:
-    """All that has been done on some paths, by the field of a Fact."""
+    """Return the set of values that each `Fact` field has in any of the given states."""
     sets = {facts for path in paths if path for facts in path.facts.values()}
     facts = {fact for each in sets for fact in each}
     return [set(each) for each in zip(*facts, strict=True)]
 
 
 def beginning(acted: bool = False) -> Path:
-    """All requests that a policy can get."""
+    """Return the initial state, which allows every request kind."""
     facts = frozenset({Fact(acted=acted)})
     return Path({(method, up): facts for method in METHODS for up in (False, True)})
 
 
 def methods_asked(value: Expression, defined: Mapping[str, str]) -> set[str] | None:
-    """The methods that a condition asks for, if it asks for nothing else."""
+    """Return the methods that a condition tests for, or None if it is not a method test."""
     if isinstance(value, Call) and value.name == "is_method" and value.arguments:
         return _methods_in(value.arguments[0], defined)
     if isinstance(value, Binary) and value.sign in ("==", "=~"):
@@ -185,13 +189,13 @@ def _methods_in(value: Expression, defined: Mapping[str, str]) -> set[str] | Non
 
 
 def _meant_by(words: set[str]) -> set[str]:
-    """The methods with one of these texts in their name; what is in none stands for itself."""
+    """Return the methods whose name contains one of `words`; unmatched words are kept as is."""
     found = {word: {each for each in METHODS if word in each} or {word} for word in words}
     return {each for methods in found.values() for each in methods}
 
 
 def assumed(path: Path, test: Expression, holds: bool, defined: Mapping[str, str]) -> Path:
-    """Those requests for which a condition holds, as far as it says anything of them."""
+    """Return the state narrowed to the requests for which `test` can evaluate to `holds`."""
     asked = methods_asked(test, defined)
     if asked is not None:
         named = asked & set(METHODS)
@@ -214,5 +218,5 @@ def assumed(path: Path, test: Expression, holds: bool, defined: Mapping[str, str
 
 
 def _is_odd(asked: set[str], key: Key) -> bool:
-    """Whether a method without a name here may be one of those asked for."""
+    """Return True if `key` is the catch-all "other" method and `asked` has an unlisted method."""
     return key[0] == "other" and bool(asked - set(METHODS) - {"ACK", "CANCEL"})

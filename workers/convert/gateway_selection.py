@@ -1,4 +1,4 @@
-"""Whether a gateway is free, asked on the line after the choice, becomes one condition."""
+"""Merges a gateway selection and the test of its return code into one condition."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ from workers.convert.mappings import CALLS, COMFORT
 from workers.convert.report import DECIDE
 from workers.convert.scope import CHOICES, Scope
 
-# Lines of their own, which would not fit into the second half of a condition.
+# These calls become separate statements, so they cannot be the second operand of a condition.
 DONE_BEFORE: Final = frozenset(["topology_hiding", "record_route", "b2b_init_request"])
 RESULTS: Final = ("$rc", "$retcode", "$?", "retcode")
 ANSWERS_503: Final = "relay_to() responds 503 if no gateway is available"
@@ -52,24 +52,24 @@ _SET: Final = re.compile(r'(?:request\.values\[")?(\w+)(?:"\])? = ')
 
 
 class Choice(NamedTuple):
-    """A condition that asks for a gateway, and where its nodes stand among those of its block."""
+    """A condition that selects a gateway, with the positions of its nodes in the block."""
 
     row: int
     first: int
     behind: int
     none_free: Nodes
-    goes_on: bool  # whether the nodes behind it are run as well where none is free
+    goes_on: bool  # the following nodes also run when no gateway is free
 
 
 def with_choices(statements: list[Statement]) -> list[Statement]:
-    """`ds_select_dst(1, 4); if ($retcode < 0) ...` as `if (!ds_select_dst(1, 4)) ...`."""
+    """Rewrite `ds_select_dst(1, 4); if ($retcode < 0) ...` as `if (!ds_select_dst(1, 4)) ...`."""
     statements = [_apart(each) if isinstance(each, If) else each for each in statements]
     joined = dict(_joined(statements))
     return [joined.get(at, each) for at, each in enumerate(statements) if at + 1 not in joined]
 
 
 def _apart(asked: If) -> If:
-    """`if (a && ds_select_dst(1, 4)) ...` as two conditions; a choice stands alone in its own."""
+    """Split `if (a && ds_select_dst(1, 4))` into nested ifs, so the selection has its own."""
     test = asked.test
     call = test.left if isinstance(test, Binary) else None
     if isinstance(call, Call) and call.name in CHOICES:
@@ -89,7 +89,7 @@ def _apart(asked: If) -> If:
 
 
 def _stands_alone(call: Call) -> bool:
-    """Whether a call becomes a line before the condition in which it stands."""
+    """Return True if a call becomes a statement before the condition that contains it."""
     if call.name in CHOICES or call.name in DONE_BEFORE:
         return True
     given = call.arguments[1:2] if call.name == "check_source_address" else call.arguments[4:5]
@@ -97,7 +97,7 @@ def _stands_alone(call: Call) -> bool:
 
 
 def _joined(statements: list[Statement]) -> Iterator[tuple[int, If]]:
-    """Each condition that asks for the choice before it, with its place."""
+    """Yield (index, merged `If`) for each test of the preceding gateway selection's result."""
     for at, (choice, asked) in enumerate(pairwise(statements), 1):
         if not isinstance(asked, If) or not isinstance(choice, Action | Assign):
             continue
@@ -114,11 +114,11 @@ def _joined(statements: list[Statement]) -> Iterator[tuple[int, If]]:
 
 
 def _is_free(test: Expression, names: tuple[str, ...]) -> bool | None:
-    """Whether a condition asks for a free gateway or for none; None: for something else."""
+    """Return True if `test` checks for a free gateway, False if for none, None otherwise."""
     if not isinstance(test, Binary) or text_of(test.left) not in names:
         return None
     asked = re.sub(r"[\"'()]|(?<=-)\s", "", f"{test.sign} {text_of(test.right)}")
-    if re.fullmatch(r"== -\d", asked):  # whatever its reason
+    if re.fullmatch(r"== -\d", asked):  # any error code
         return False
     if asked in ("> 0", ">= 0", ">= 1", "== 1", "!= -1"):
         return True
@@ -126,19 +126,19 @@ def _is_free(test: Expression, names: tuple[str, ...]) -> bool | None:
 
 
 def remark_on(scope: Scope, value: Expression) -> None:
-    """Say of a choice whose result is looked at in another way what becomes of it."""
+    """Add a report note if a gateway selection's result is used in an unsupported way."""
     if isinstance(value, Call) and value.name in CHOICES:
         scope.remark(f"{text_of(value)}: {ANSWERS_503}", CALLS)
 
 
 def with_fallback(nodes: Nodes, none_free: Nodes) -> Nodes:
-    """The block for a gateway, left at each relay that finds none; nothing if it does not relay."""
+    """Insert `none_free` after each relay that finds no gateway; return [] if there is no relay."""
     for at, node in enumerate(nodes):
         rest = nodes[at + 1 :]
         if isinstance(node, Line) and node.text.startswith(_RELAY):
             return [*nodes[: at + 1], Fork(Code("way.tried", BOOL), rest, none_free)]
         if isinstance(node, Line) and _CHOSEN.match(node.text):
-            break  # what follows is for other gateways
+            break  # the rest of the block is for other gateways
         if isinstance(node, Fork) and _RELAY in flat([node]):
             ways = [way if ends(way) else [*way, *rest] for way in (node.then, node.other)]
             then, other = (with_fallback(way, none_free) for way in ways)
@@ -148,7 +148,10 @@ def with_fallback(nodes: Nodes, none_free: Nodes) -> Nodes:
 
 
 def remark_on_order(scope: Scope, choice: Choice, is_left: bool) -> None:
-    """Up to its relay all is done as if a gateway were free; `is_left`: the script may go on."""
+    """Warn if code before the relay now also runs when no gateway is free.
+
+    `is_left` is True if the script may continue after this block.
+    """
     nodes = scope.nodes[choice.first :]
     if "relay_to(" not in flat(nodes):
         return
@@ -171,7 +174,7 @@ def remark_on_order(scope: Scope, choice: Choice, is_left: bool) -> None:
 
 
 def _only_tells(line: str) -> bool:
-    """Whether a line answers, ends without an answer, or writes to the log."""
+    """Return True if a line only replies, drops the request or logs."""
     return is_log(line) or line.startswith(("request.reply(", "request.drop("))
 
 

@@ -1,4 +1,4 @@
-"""test_routing.py: plays a few requests to the new policy, and keeps what it does with them."""
+"""Generates test_routing.py by running sample requests through the converted policy."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ PHONE: Final = "192.0.2.2:5060"
 
 
 class Case(NamedTuple):
-    """One request, and what the test is called."""
+    """A sample request and the name of the test generated for it."""
 
     name: str
     method: str
@@ -26,7 +26,7 @@ class Case(NamedTuple):
 
 
 def cases(domain: str) -> list[Case]:
-    """What most scripts decide about."""
+    """Return the sample requests, which cover the decisions that most scripts make."""
     alice = {"caller": f"sip:alice@{domain}", "password": PASSWORD}
     eve = {"caller": "sip:eve@example.net", "source": "198.51.100.9:5060"}
     scanner = {**eve, "headers": {"User-Agent": "friendly-scanner"}}
@@ -71,7 +71,7 @@ def told(kit: PolicyKit, method: str, uri: str, **more: object) -> list[str]:
 
 
 def gateways_in(policy: str, settings: dict[str, Any]) -> dict[str, dict[str, Any]]:
-    """A gateway for each set of a table that the policy names."""
+    """Return a placeholder gateway for each database gateway set that the policy uses."""
     names = sorted(set(re.findall(r'b?"((?:dispatcher|load_balancer):[\w.-]+)"', policy)))
     tables = settings.get("gateways", {})
     kept = {name: tables.get(name.partition(":")[0], {}).get("keep_uri", False) for name in names}
@@ -83,8 +83,8 @@ def gateways_in(policy: str, settings: dict[str, Any]) -> dict[str, dict[str, An
 
 
 def tests_of(folder: Path, domain: str, policy: str) -> str:
-    """The text of test_routing.py for the policy and the settings in a folder."""
-    from workers.policy_kit import PolicyKit  # with it the whole routing is loaded
+    """Return the source of test_routing.py for the policy and settings in a directory."""
+    from workers.policy_kit import PolicyKit  # imports all of the routing code
 
     users = {"alice": PASSWORD, "bob": PASSWORD}
     gateways = gateways_in(policy, tomllib.loads((folder / "sipherd.toml").read_text("utf-8")))
@@ -100,7 +100,7 @@ def tests_of(folder: Path, domain: str, policy: str) -> str:
     text = HEAD.replace("{options}", options).replace("{phone}", quoted(phone))
     out = [text.replace("{contact}", quoted(contact))]
     for case in cases(domain):
-        with redirect_stderr(StringIO()):  # what is left to decide would be told each time
+        with redirect_stderr(StringIO()):  # hide the errors logged for unconverted statements
             kit = PolicyKit(**given)
             kit.register(phone, contact)
             sent = kit.request(case.method, case.uri, **case.more)
@@ -110,7 +110,7 @@ def tests_of(folder: Path, domain: str, policy: str) -> str:
 
 
 def _left_open(log: list[str]) -> str:
-    """The place of the script that waits for a decision, if the request came there."""
+    """Return the location of the unconverted statement that a request reached, or ""."""
     found = re.search(r"NotImplementedError\(?[\"': ]*([\w./-]+:\d+)", " ".join(log))
     return found[1] if found else ""
 

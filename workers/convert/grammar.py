@@ -1,4 +1,4 @@
-"""One grammar for route blocks of OpenSIPS 1 to 3 and Kamailio 3 to 6: makes trees of them."""
+"""Parser and syntax tree for OpenSIPS 1 to 3 and Kamailio 3 to 6 scripts, in one grammar."""
 
 from __future__ import annotations
 
@@ -38,14 +38,14 @@ _LEVELS: Final = (
     ("+", "-"),
     ("*", "/", "%", "mod"),
 )
-_COMPARING: Final = 2  # the level of ==
+_COMPARING: Final = 2  # precedence level of ==
 _ASSIGNS: Final = ("=", ":=", "+=", "-=", "|=", "&=", "*=", "/=")
 _PROTOCOLS: Final = frozenset(words("udp tcp tls ws wss sctp hep_udp hep_tcp hep bin any"))
 
 
 @dataclass(slots=True)
 class Literal:
-    """A text, number, address or bare word."""
+    """Syntax node for a string, number, address or bare word."""
 
     kind: str
     text: str
@@ -53,14 +53,14 @@ class Literal:
 
 @dataclass(slots=True)
 class Variable:
-    """`$name`, with all that belongs to it."""
+    """Syntax node for a pseudo-variable `$name`, with its arguments and transformations."""
 
     text: str
 
 
 @dataclass(slots=True)
 class Call:
-    """A function of a module, or `route(X)`."""
+    """Syntax node for a module function call or `route(X)`."""
 
     name: str
     arguments: list[Expression]
@@ -68,7 +68,7 @@ class Call:
 
 @dataclass(slots=True)
 class Unary:
-    """`!x`, `-x`."""
+    """Syntax node for a unary operation such as `!x` or `-x`."""
 
     sign: str
     value: Expression
@@ -76,7 +76,7 @@ class Unary:
 
 @dataclass(slots=True)
 class Binary:
-    """Two values and what is between them."""
+    """Syntax node for a binary operation: an operator and its two operands."""
 
     sign: str
     left: Expression
@@ -88,7 +88,7 @@ Expression = Literal | Variable | Call | Unary | Binary
 
 @dataclass(slots=True)
 class Statement:
-    """Something done; `first` and `last` are its lines."""
+    """Base class of statement nodes; `first` and `last` are its source line indexes."""
 
     first: int
     last: int
@@ -97,14 +97,14 @@ class Statement:
 
 @dataclass(slots=True)
 class Action(Statement):
-    """A call, or an expression that nobody looks at."""
+    """Statement that consists of a call or another expression whose value is unused."""
 
     value: Expression
 
 
 @dataclass(slots=True)
 class Assign(Statement):
-    """`$x = value`; `sign` may add as well."""
+    """Assignment statement `$x = value`; the operator may also be compound, such as `+=`."""
 
     target: Expression
     sign: str
@@ -113,7 +113,7 @@ class Assign(Statement):
 
 @dataclass(slots=True)
 class Jump(Statement):
-    """`exit`, `return`, `drop`, `break`."""
+    """An `exit`, `return`, `drop` or `break` statement."""
 
     kind: str
     value: Expression | None
@@ -121,7 +121,7 @@ class Jump(Statement):
 
 @dataclass(slots=True)
 class If(Statement):
-    """A condition and its two ways."""
+    """An `if` statement with its condition and both branches."""
 
     test: Expression
     then: list[Statement]
@@ -130,7 +130,7 @@ class If(Statement):
 
 @dataclass(slots=True)
 class While(Statement):
-    """A loop."""
+    """A `while` or `for` loop."""
 
     test: Expression
     body: list[Statement]
@@ -138,7 +138,7 @@ class While(Statement):
 
 @dataclass(slots=True)
 class Switch(Statement):
-    """A value with its cases; `None` is the default."""
+    """A `switch` statement with its cases; the label `None` is the default case."""
 
     value: Expression
     cases: list[tuple[list[Expression | None], list[Statement]]]
@@ -146,7 +146,7 @@ class Switch(Statement):
 
 @dataclass(slots=True)
 class Block:
-    """A route block."""
+    """A route block of the script, such as `failure_route[X] { ... }`."""
 
     kind: str
     name: str
@@ -158,7 +158,7 @@ class Block:
 
 
 class Parser:
-    """Reads blocks from a source, wherever they begin."""
+    """Recursive descent parser for route blocks, statements and expressions."""
 
     def __init__(self, source: Source) -> None:
         self.tokens = source.tokens
@@ -171,20 +171,20 @@ class Parser:
 
     @property
     def now(self) -> Token:
-        """The token that comes."""
+        """The current token, not yet consumed."""
         return self.tokens[self.at]
 
     def ahead(self, places: int = 1) -> Token:
-        """A later one."""
+        """Return the token `places` positions after the current one."""
         return self.tokens[min(self.at + places, len(self.tokens) - 1)]
 
     def sees(self, *texts: str) -> bool:
-        """Whether one of these signs or words comes."""
+        """Return True if the current token is one of these operators or words."""
         token = self.tokens[self.at]
         return token.text in texts and token.kind in (SIGN, WORD)
 
     def take(self, text: str = "") -> Token:
-        """Go on, past `text` if it is named."""
+        """Consume and return the current token, which must equal `text` if that is given."""
         token = self.now
         if text and token.text != text:
             what = token.text[:30] or "the end of the file"
@@ -195,7 +195,7 @@ class Parser:
         return token
 
     def comments_before(self, row: int) -> list[str]:
-        """Comments on lines of their own since the last statement."""
+        """Consume and return the whole-line comments before line `row`."""
         found: list[Comment] = []
         while self._next < len(self.comments) and self.comments[self._next].row < row:
             found.append(self.comments[self._next])
@@ -203,7 +203,7 @@ class Parser:
         return [each.text for each in found]
 
     def _just_above(self, row: int) -> list[str]:
-        """The comments that lead to a block without a gap."""
+        """Consume the comments before line `row`; return those directly above it."""
         found: list[Comment] = []
         while self._next < len(self.comments) and self.comments[self._next].row < row:
             comment = self.comments[self._next]
@@ -216,7 +216,7 @@ class Parser:
     # -- blocks -------------------------------------------------------------------------------
 
     def block(self) -> Block:
-        """A whole route block; what cannot be read makes it a failure, and reading goes on."""
+        """Parse a route block; a syntax error is stored in its `failure` and parsing continues."""
         start = self.at
         head = self.take()
         comments = self._just_above(head.row)
@@ -226,7 +226,8 @@ class Parser:
             while not self.sees("]"):
                 name += self.take().text.strip("\"'")
             self.take()
-        name = "" if head.text == "route" and name == "0" else name  # as SER called the main one
+        # route[0] is SER's name for the main route
+        name = "" if head.text == "route" and name == "0" else name
         kind = {"request_route": "route", "reply_route": "onreply_route"}.get(head.text, head.text)
         opened = self.at
         try:
@@ -240,7 +241,7 @@ class Parser:
         return Block(kind, name, head.row, last, body, comments, failure)
 
     def _pass_over(self, opened: int) -> None:
-        """Go behind a block that cannot be read, by its brackets or where the next one begins."""
+        """Skip an unparsable block, up to its closing brace or the start of the next block."""
         depth, self.at = 0, opened
         while self.now.kind != END:
             token = self.now
@@ -252,7 +253,7 @@ class Parser:
                 return
 
     def body(self) -> list[Statement]:
-        """What stands in braces."""
+        """Parse a brace-enclosed list of statements."""
         self.take("{")
         found: list[Statement] = []
         while not self.sees("}"):
@@ -263,7 +264,7 @@ class Parser:
     # -- statements ---------------------------------------------------------------------------
 
     def statement(self) -> list[Statement]:
-        """One statement; braces of their own give several, a semicolon none."""
+        """Parse one statement; a nested brace block yields several, a lone semicolon none."""
         if self.sees(";"):
             self.take()
             return []
@@ -305,7 +306,7 @@ class Parser:
         return self.tokens[self.at - 1].last
 
     def _end(self) -> None:
-        """A semicolon, which some forget before a brace or at the end of a line."""
+        """Consume a statement's semicolon, which is optional before a brace or a line end."""
         if self.sees(";"):
             self.take()
         elif not self.sees("}") and self.now.row == self._before():
@@ -327,7 +328,7 @@ class Parser:
         return While(first, self._before(), test, self.statement())
 
     def _for(self) -> Statement:
-        """`for ($var(x) in $(avp(y)[*]))` of OpenSIPS: told as a call that nothing replaces."""
+        """Parse OpenSIPS' `for ($var(x) in ...)` as a loop over an unsupported call named "for"."""
         first = self.take().row
         self.take("(")
         words: list[str] = []
@@ -357,7 +358,7 @@ class Parser:
         return Switch(first, self._before(), value, cases)
 
     def _label(self, value: Expression) -> Expression:
-        """`case 5:`, or `case /^0/:` of Kamailio as what it asks."""
+        """Parse a case label; Kamailio's `case /^0/:` becomes a regular expression test."""
         is_pattern = self.sees("/")
         label = self.expression()
         return Binary("=~", value, label) if is_pattern else label
@@ -376,7 +377,7 @@ class Parser:
     # -- expressions --------------------------------------------------------------------------
 
     def expression(self, level: int = 0) -> Expression:
-        """An expression, the weakest signs first."""
+        """Parse an expression whose operators have at least precedence `level`."""
         if level == len(_LEVELS):
             return self._unary()
         left = self.expression(level + 1)
@@ -386,12 +387,12 @@ class Parser:
         return left
 
     def _unary(self) -> Expression:
-        if self.sees("!", "not"):  # `!$au == $fU` means all of it
+        if self.sees("!", "not"):  # `!$au == $fU` negates the whole comparison
             self.take()
             return Unary("!", self.expression(_COMPARING))
         if self.sees("-", "~", "+", "defined"):
             return Unary(self.take().text, self._unary())
-        if self.sees("["):  # OpenSIPS' brackets around numbers
+        if self.sees("["):  # OpenSIPS' brackets for arithmetic
             self.take()
             inside = self.expression()
             self.take("]")
@@ -404,7 +405,7 @@ class Parser:
             return Unary("(int)", self._unary()) if is_number else self._unary()
         self.take()
         inside = self.expression()
-        if self.sees("="):  # `if ($x = y)`, which assigns: rare, and mostly a slip
+        if self.sees("="):  # `if ($x = y)` is rare and usually a typo
             raise Unreadable(self.now.row, "assignment inside a condition")
         self.take(")")
         return inside
@@ -413,7 +414,7 @@ class Parser:
         token = self.take()
         if token.kind == TEXT:
             text = token.text
-            while self.now.kind == TEXT:  # which Kamailio joins
+            while self.now.kind == TEXT:  # Kamailio concatenates adjacent strings
                 text = text[:-1] + self.take().text[1:]
             return Literal(TEXT, text)
         if token.kind == VARIABLE:
@@ -447,7 +448,7 @@ class Parser:
         found: list[Expression] = []
         while not self.sees(")"):
             if self.sees(","):
-                if self.ahead().text in (",", ")"):  # left out
+                if self.ahead().text in (",", ")"):  # omitted argument
                     found.append(Literal(TEXT, '""'))
                 self.take()
                 continue
@@ -473,7 +474,7 @@ _STATEMENTS: Final = {
 
 
 def text_of(value: Expression) -> str:
-    """An expression as its author would write it."""
+    """Format an expression in the script's own syntax."""
     if isinstance(value, Call):
         return f"{value.name}({', '.join(map(text_of, value.arguments))})"
     if isinstance(value, Unary):
@@ -484,7 +485,7 @@ def text_of(value: Expression) -> str:
 
 
 def parts_of(value: Expression) -> Iterator[Expression]:
-    """An expression and all within it."""
+    """Yield an expression and all of its subexpressions."""
     yield value
     inner: list[Expression] = []
     if isinstance(value, Call):
@@ -498,13 +499,13 @@ def parts_of(value: Expression) -> Iterator[Expression]:
 
 
 def has_call(value: Expression) -> bool:
-    """Whether a function or a route is called within it."""
+    """Return True if an expression contains a function or route call."""
     return any(isinstance(each, Call) for each in parts_of(value))
 
 
 @dataclass(slots=True)
 class Setting:
-    """A line outside the blocks: `name = value`, `modparam(...)`, `loadmodule ...`."""
+    """A line outside the route blocks: `name = value`, `modparam(...)` or `loadmodule ...`."""
 
     name: str
     values: list[str]
@@ -513,7 +514,7 @@ class Setting:
 
 
 class Script:
-    """All that a source holds."""
+    """A parsed script: its route blocks, global settings and unrecognized lines."""
 
     def __init__(self, source: Source) -> None:
         self.source = source
@@ -548,7 +549,7 @@ class Script:
                     self._rest_of_line(token)
 
     def _setting(self) -> None:
-        """`name = all up to the end of the line`, or `name(a, b, c)`."""
+        """Parse a setting: `name = value` up to the end of the line, or `name(a, b, c)`."""
         parser, token = self.parser, self.parser.take()
         opened = parser.now
         parser.at += 1
@@ -557,7 +558,7 @@ class Script:
         while parser.now.kind != END:
             now = parser.now
             if now.row > last.last and (now.text in _TOP or now.text in BLOCKS):
-                break  # a bracket is missing
+                break  # a closing parenthesis is missing
             if opened.text == "(":
                 depth += (now.text == "(") - (now.text == ")") if now.kind == SIGN else 0
                 if depth == 0:
@@ -579,7 +580,7 @@ class Script:
         self.settings.append(Setting(token.text, parts, token.row, last.last))
 
     def _rest_of_line(self, token: Token) -> None:
-        """What no rule knows, up to the end of its line."""
+        """Skip the rest of an unrecognized line and record it in `unread`."""
         last = token
         while self.parser.now.kind != END and self.parser.now.row == token.row:
             last = self.parser.now
@@ -588,7 +589,7 @@ class Script:
 
 
 def _split(tokens: list[Token]) -> list[str]:
-    """Arguments at their commas; texts that follow each other are one."""
+    """Split argument tokens at commas, concatenating adjacent strings."""
     parts: list[str] = [""]
     for token in tokens:
         if token.kind == SIGN and token.text == ",":

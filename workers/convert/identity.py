@@ -1,4 +1,4 @@
-"""Who sends a request, and from where."""
+"""Translation of authentication, local domain and source address checks."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from workers.convert.variables import is_for_us, text_with_variables
 
 
 def authorize(scope: Scope, call: Call) -> Code:
-    """`auth_check("$fd", "subscriber", "1")`."""
+    """Translate `auth_check("$fd", "subscriber", "1")` into `request.authorize()`."""
     scope.keep(SUBSCRIBERS).kinds.add(ANY)
     table = first(scope, call, 1)
     if table not in ("", "subscriber", "0", "1"):
@@ -39,7 +39,7 @@ SUBSCRIBERS: Final = "the table subscriber"
 
 
 def asked(scope: Scope, call: Call) -> Code:
-    """authorize() asks for a password, and answers whoever has none."""
+    """Emit `request.authorize()`, which verifies credentials and sends the challenge itself."""
     if scope.function.context != REQUEST:
         return scope.missing(text_of(call), "on_reply cannot authenticate", SAFETY)
     realm = first(scope, call) if call.arguments else ""
@@ -53,7 +53,7 @@ def asked(scope: Scope, call: Call) -> Code:
 
 
 def challenge(scope: Scope, call: Call) -> Code:
-    """authorize() has asked already."""
+    """Translate `www_challenge()`; it is dropped if authorize() has already challenged."""
     if scope.path.acted == {True}:
         return TRUE
     scope.line("request.challenge()")
@@ -62,18 +62,18 @@ def challenge(scope: Scope, call: Call) -> Code:
 
 
 def has_credentials(scope: Scope, call: Call) -> Code:
-    """Whether a request brings any."""
+    """Translate `has_credentials()` into a test for a (Proxy-)Authorization header."""
     named = 'request.message.named("Authorization") or request.message.named("Proxy-Authorization")'
     return Code(f"({named})", BOOL)
 
 
 def is_his(scope: Scope, call: Call) -> Code:
-    """`db_check_to()`: authorize() has looked."""
+    """Translate `db_check_to()` into True, because authorize() already checks the identity."""
     return TRUE
 
 
 def is_ours(scope: Scope, call: Call) -> Code:
-    """`is_myself("$rd")`, `is_from_local()`."""
+    """Translate local domain tests such as `is_myself("$rd")` and `is_from_local()`."""
     if call.name == "is_from_local":
         return Code("request.is_from_us", BOOL)
     text = first(scope, call)
@@ -89,7 +89,7 @@ def is_ours(scope: Scope, call: Call) -> Code:
 
 
 def in_address_table(scope: Scope, call: Call) -> Code:
-    """`check_source_address(2, $avp(context), "pattern")`, `allow_source_address("1")`."""
+    """Translate `check_source_address()`, `allow_source_address()` and similar checks."""
     if scope.function.context == REPLY:
         return scope.missing(text_of(call), "use reply.target for the response's source", SAFETY)
     if call.name in ("check_address", "allow_address") and first(scope, call, 1) not in ("$si", ""):
@@ -105,7 +105,7 @@ def in_address_table(scope: Scope, call: Call) -> Code:
     if partition := re.fullmatch(r"[a-z]\w*:(\d+)", first(scope, call)):
         group = Code(partition[1], INT)
     given = as_int(group).text
-    at = 4 if call.name == "check_address" else 1  # what only OpenSIPS has
+    at = 4 if call.name == "check_address" else 1  # index of the arguments that only OpenSIPS has
     context, pattern = (first(scope, call, each) for each in (at, at + 1))
     if not call.name.startswith("check_"):
         context = pattern = ""
@@ -118,7 +118,7 @@ def in_address_table(scope: Scope, call: Call) -> Code:
 
 
 def alias(scope: Scope, call: Call) -> Code:
-    """`alias_db_lookup("dbaliases")`."""
+    """Translate `alias_db_lookup("dbaliases")` into `request.alias_lookup()`."""
     if (table := first(scope, call)) not in ("", "dbaliases"):
         text = (
             f"alias_lookup() reads the table dbaliases, not {table}: create a view with that name"

@@ -1,4 +1,4 @@
-"""What statements of a script are about, told by them alone."""
+"""Recognizes common script idioms from the syntax tree alone."""
 
 from __future__ import annotations
 
@@ -28,13 +28,13 @@ from workers.convert.scope import CHOICES, OUTSIDE
 
 
 def is_never_asked(name: str) -> bool:
-    """Whether a call always succeeds here, or writes to the log."""
+    """Return True if a function always succeeds in sipherd or only logs."""
     word = CALLED.get(name)
     return word is not None and (word.how == "done" or word.ours.startswith("request.log("))
 
 
 def asks_for_nat(test: Expression) -> bool:
-    """Whether a condition asks for nothing but whether somebody is behind a NAT."""
+    """Return True if a condition only tests whether a user agent is behind NAT."""
     if isinstance(test, Unary) and test.sign == "!":
         return asks_for_nat(test.value)
     if isinstance(test, Binary) and test.sign == "||":
@@ -48,7 +48,7 @@ def asks_for_nat(test: Expression) -> bool:
 
 
 def anchors(statements: list[Statement]) -> bool:
-    """Whether something within these brings media to an engine."""
+    """Return True if any of the statements calls a media relay function."""
     for each in statements:
         if isinstance(each, Action) and isinstance(each.value, Call) and each.value.name in MEDIA:
             return True
@@ -58,7 +58,10 @@ def anchors(statements: list[Statement]) -> bool:
 
 
 def with_media(choice: If) -> list[Statement]:
-    """What follows if every call is anchored: the side that does it, or that of a NAT."""
+    """Return the branch of a NAT test to keep when all calls use the media relay.
+
+    That is the branch that calls the media relay, or else the behind-NAT branch.
+    """
     sides = [choice.then, choice.other]
     if isinstance(choice.test, Unary):
         sides.reverse()
@@ -66,7 +69,7 @@ def with_media(choice: If) -> list[Statement]:
 
 
 def loses_nothing(choice: If, jumps: tuple[str, ...]) -> bool:
-    """Whether the side that with_media() leaves out does no more than that one, or these jumps."""
+    """Return True if the branch `with_media()` drops has only media calls, no-ops and `jumps`."""
     side = with_media(choice)
     return _is_media_alone(choice.other if side is choice.then else choice.then, jumps)
 
@@ -97,7 +100,7 @@ MEDIA: Final = frozenset(
 
 
 def does_unknown(code: str) -> bool:
-    """Whether a condition calls what may do something that sipherd does not know."""
+    """Return True if code calls an unsupported function that may have side effects."""
     return not all(map(_ASKS.search, _UNKNOWN.findall(code)))
 
 
@@ -109,12 +112,12 @@ _ASKS: Final = re.compile(
 
 
 def asks_outside(value: Expression) -> bool:
-    """Whether a database or a web server has to be asked."""
+    """Return True if an expression queries a database or a web server."""
     return any(isinstance(each, Call) and each.name in OUTSIDE for each in parts_of(value))
 
 
 def asks_result(following: list[Statement]) -> bool:
-    """Whether the next statement asks what the one before has returned."""
+    """Return True if the next statement reads the previous call's return code."""
     each = following[0] if following else None
     asked = each.test if isinstance(each, If) else getattr(each, "value", None)
     if not isinstance(asked, Expression):
@@ -123,7 +126,7 @@ def asks_result(following: list[Statement]) -> bool:
 
 
 def left_behind(statements: list[Statement]) -> Iterator[tuple[int, str]]:
-    """What a route does that no request comes to, and sipherd does not do by itself."""
+    """Yield (line, text) for each action of an internal route that sipherd does not do itself."""
     for each in statements:
         if isinstance(each, If):
             asked = [each.test]
@@ -147,7 +150,7 @@ def left_behind(statements: list[Statement]) -> Iterator[tuple[int, str]]:
                 yield each.first, text_of(part)
 
 
-# These ask, answer or tell, which the core does for what it sends and gets by itself.
+# Tests, replies and logging, which the core already does for its own messages.
 _USUAL: Final = (
     *("request.log(", "request.reply(", 'request.method == "INVITE"', "request.is_for_us"),
     *("request.in_dialog", "request.dialog", "a variable"),
@@ -155,7 +158,7 @@ _USUAL: Final = (
 
 
 def refuses(statements: list[Statement], status: str = "") -> bool:
-    """Whether these only answer, with this status if there is one, and end."""
+    """Return True if the statements only reply (with `status`, if given), log and exit."""
     for each in statements:
         if isinstance(each, If):
             names = {part.name for part in parts_of(each.test) if isinstance(part, Call)}

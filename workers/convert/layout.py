@@ -1,4 +1,7 @@
-"""Functions as trees of lines, and their text: at most 100 columns, comments where they were."""
+"""Tree form of the generated Python functions, its simplification and its formatting.
+
+Output lines are at most 100 columns wide, and the script's comments keep their positions.
+"""
 
 from __future__ import annotations
 
@@ -19,14 +22,14 @@ _CODE: Final = re.compile(
 
 @dataclass(slots=True)
 class Node:
-    """Something that a function does."""
+    """Base class of generated Python statements, with the comments that precede them."""
 
     comments: list[str] = field(default_factory=list, kw_only=True)
 
 
 @dataclass(slots=True)
 class Line(Node):
-    """One statement; `note` is said behind it."""
+    """A generated simple statement; `note` becomes its trailing comment."""
 
     text: str
     note: str = ""
@@ -34,7 +37,7 @@ class Line(Node):
 
 @dataclass(slots=True)
 class Fork(Node):
-    """A condition and its two ways; `acted`: whether each answers or sends on."""
+    """A generated `if` statement; `acted` says whether each branch may reply or relay."""
 
     test: Code
     then: list[Node]
@@ -44,7 +47,7 @@ class Fork(Node):
 
 @dataclass(slots=True)
 class Loop(Node):
-    """While a condition holds."""
+    """A generated `while` loop."""
 
     test: Code
     body: list[Node]
@@ -52,7 +55,7 @@ class Loop(Node):
 
 @dataclass(slots=True)
 class Leave(Node):
-    """The end: of the script ("exit"), or of this route only ("return")."""
+    """A generated jump that ends the whole script ("exit") or only this route ("return")."""
 
     kind: str
     value: str = ""
@@ -62,7 +65,7 @@ Nodes = list[Node]
 
 
 def ends(nodes: Nodes) -> bool:
-    """Whether nothing behind these is reached."""
+    """Return True if every path through `nodes` ends in a jump, so later code is unreachable."""
     if not nodes:
         return False
     last = nodes[-1]
@@ -72,7 +75,7 @@ def ends(nodes: Nodes) -> bool:
 
 
 def leaves(nodes: Nodes) -> set[str]:
-    """By what ways a function ends before its last line."""
+    """Return the kinds of jump ("exit", "return", ...) that occur anywhere in `nodes`."""
     found: set[str] = set()
     for node in nodes:
         if isinstance(node, Leave):
@@ -85,7 +88,7 @@ def leaves(nodes: Nodes) -> set[str]:
 
 
 def before_return(nodes: Nodes, returns: bool = True) -> tuple[str, bool]:
-    """All that is said on the ways back to the caller, and whether there is one."""
+    """Return the code on the paths that return to the caller, and whether such a path exists."""
     text = ""
     for node in reversed(nodes):
         if isinstance(node, Leave):
@@ -101,7 +104,7 @@ def before_return(nodes: Nodes, returns: bool = True) -> tuple[str, bool]:
 
 
 def said(comments: list[str]) -> list[str]:
-    """Comments as sentences; old code and rulers are left out."""
+    """Return script comments as plain lines, without commented-out code and rulers."""
     lines: list[str] = []
     for comment in comments:
         text = comment.strip()
@@ -114,14 +117,14 @@ def said(comments: list[str]) -> list[str]:
 
 
 class Writer:
-    """Writes the body of one function; `last` says what its ends give."""
+    """Formats the node tree of one generated function as lines of Python."""
 
     def __init__(self, words: dict[str, str]) -> None:
-        self.words = words  # for "exit" and "return": what follows `return`
+        self.words = words  # the return value to write for "exit" and for "return"
         self.out: list[str] = []
 
     def body(self, nodes: Nodes, depth: int, is_tail: bool = False) -> None:
-        """The lines of a block; at the end of a function `return` alone says nothing."""
+        """Write a block of nodes; a bare `return` at the end of the function is omitted."""
         for at, node in enumerate(nodes):
             self._comments(node.comments, depth)
             is_last = is_tail and at == len(nodes) - 1
@@ -193,7 +196,7 @@ class Writer:
 
 
 def wrapped(text: str, depth: int) -> list[str]:
-    """A long statement, its outermost brackets opened."""
+    """Wrap a long statement into several lines at its outermost parentheses."""
     lead = "    " * depth
     if len(lead + text) <= COLUMNS:
         return [lead + text]
@@ -217,7 +220,7 @@ def wrapped(text: str, depth: int) -> list[str]:
 
 
 def closes(text: str, at: int) -> int:
-    """Where the bracket at `at` is closed."""
+    """Return the index of the bracket that closes the one at `at`, or -1."""
     depth, quote = 0, ""
     for i in range(at, len(text)):
         char = text[i]
@@ -233,7 +236,7 @@ def closes(text: str, at: int) -> int:
 
 
 def _halves(text: str, width: int) -> list[str]:
-    """A long literal as several, which Python joins."""
+    """Split a long string literal into adjacent literals that fit into `width`."""
     found = re.fullmatch(r'(r?b?)"((?:[^"\\]|\\.)*)"', text)
     if not found:
         return [text]
@@ -248,7 +251,7 @@ def _halves(text: str, width: int) -> list[str]:
 
 
 def without_idle_end(nodes: Nodes, exits: bool) -> Nodes:
-    """Without a last condition that only decides whether to end here, or a little further down."""
+    """Remove trailing conditions that only return where the function would end anyway."""
     nodes = list(nodes)
     while nodes:
         last = nodes[-1]
@@ -270,20 +273,20 @@ def without_idle_end(nodes: Nodes, exits: bool) -> Nodes:
 
 
 def _merged(fork: Fork) -> Fork:
-    """`if a: if b:` as `if a and b:`, if that fits on a line."""
+    """Merge `if a: if b:` into `if a and b:` if the result fits on one line."""
     inner = fork.then[0]
     if len(fork.then) > 1 or fork.other or not isinstance(inner, Fork) or inner.other:
         return fork
     test = both(fork.test, inner.test)
     if len(test.text) > LONGEST_TEST:
         return fork
-    within = fork.acted[0]  # also where the inner one does not say it
+    within = fork.acted[0]  # fallback if the inner condition has no value
     acted = inner.acted[0] or within, fork.acted[1] | (inner.acted[1] or within)
     return Fork(test, inner.then, [], acted, comments=fork.comments + inner.comments)
 
 
 def _turned(made: Nodes) -> Nodes:
-    """`if done: return` before one last step and the same return: `if not done: step`."""
+    """Rewrite `if done: return`, one statement and the same return as `if not done: step`."""
     if len(made) < 3 or not isinstance(made[-1], Leave) or not isinstance(made[-3], Fork):
         return made
     fork, step, end = made[-3], made[-2], made[-1]
@@ -299,7 +302,7 @@ def _turned(made: Nodes) -> Nodes:
 
 
 def flat(nodes: Nodes) -> str:
-    """All that a tree says."""
+    """Return all code in a node tree as one string, for searching."""
     found = ""
     for node in nodes:
         if isinstance(node, Line):
@@ -314,7 +317,7 @@ def flat(nodes: Nodes) -> str:
 
 
 def inlined(nodes: Nodes, names: tuple[str, ...], whole: str) -> Nodes:
-    """Without a variable that is used once, on the next line or as a constant further down."""
+    """Inline single-use variables that are used on the next line or are constants."""
     made: Nodes = []
     waiting: dict[str, tuple[int, str]] = {}
     for node in nodes:
@@ -342,7 +345,7 @@ def inlined(nodes: Nodes, names: tuple[str, ...], whole: str) -> Nodes:
 
 
 def neat(nodes: Nodes) -> Nodes:
-    """The same without detours: no empty ways, no `else` behind an end."""
+    """Simplify a node tree: remove empty branches, dead code and `else` after a jump."""
     made: Nodes = []
     for node in nodes:
         if isinstance(node, Fork):
@@ -367,7 +370,7 @@ def neat(nodes: Nodes) -> Nodes:
 
 
 def _goes_on(made: Nodes, test: Code) -> bool:
-    """Whether the condition before asked for the same variable, which has not changed since."""
+    """Return True if the previous node tests the same, unchanged variable and can be merged."""
     last = made[-1] if made else None
     if not isinstance(last, Fork) or last.other or last.test != test or ends(last.then):
         return False
@@ -375,7 +378,7 @@ def _goes_on(made: Nodes, test: Code) -> bool:
 
 
 def _drop_early_end(made: Nodes, end: Node) -> None:
-    """`if done(request): return` before the same return: `done(request)`."""
+    """Rewrite `if done(request): return` as `done(request)` if the same return follows."""
     last = made[-1] if made else None
     if not isinstance(end, Leave) or not isinstance(last, Fork) or last.other:
         return
@@ -384,11 +387,11 @@ def _drop_early_end(made: Nodes, end: Node) -> None:
         made[-1] = Line(last.test.text, comments=last.comments)
 
 
-_CALL: Final = re.compile(r"\w+\(request[^()]*\)")  # of a route, which may do something
+_CALL: Final = re.compile(r"\w+\(request[^()]*\)")  # a route call, which may have side effects
 
 
 def lines_in(nodes: Nodes) -> Iterator[str]:
-    """The text of each line of a tree."""
+    """Yield the text of each simple statement in a node tree."""
     for node in nodes:
         if isinstance(node, Line):
             yield node.text
@@ -399,7 +402,7 @@ def lines_in(nodes: Nodes) -> Iterator[str]:
 
 
 def always_says(nodes: Nodes, text: str, instead: Nodes | None = None) -> bool:
-    """Whether each way through a tree comes to a line with this text, or ends by `instead`."""
+    """Return True if every path reaches a line containing `text` or ends with `instead`."""
     if instead and ends(instead) and nodes[: len(instead)] == instead:
         return True
     for at, node in enumerate(nodes):
@@ -414,22 +417,22 @@ def always_says(nodes: Nodes, text: str, instead: Nodes | None = None) -> bool:
 
 
 def is_log(line: str) -> bool:
-    """Whether a line only writes to the log."""
+    """Return True if a line is a `request.log()` call."""
     return line.startswith("request.log(")
 
 
 def only_logs(nodes: Nodes) -> bool:
-    """Whether these do nothing but write to the log."""
+    """Return True if the nodes do nothing but log."""
     return all(map(is_log, lines_in(nodes))) and goes_through(nodes)
 
 
 def goes_through(nodes: Nodes) -> bool:
-    """Whether nothing but their lines does anything, and nothing ends within them."""
+    """Return True if the nodes contain no jumps and no conditions with side effects."""
     return not leaves(nodes) and not asks_with_effect(nodes)
 
 
 def asks_with_effect(nodes: Nodes) -> bool:
-    """Whether a condition does something, such as asking for a password."""
+    """Return True if any condition has a side effect, such as sending a digest challenge."""
     for each in nodes:
         if isinstance(each, Fork | Loop):
             within = each.body if isinstance(each, Loop) else [*each.then, *each.other]
@@ -439,6 +442,6 @@ def asks_with_effect(nodes: Nodes) -> bool:
 
 
 def is_short(nodes: Nodes) -> bool:
-    """Whether a function would hide more than it says."""
+    """Return True if a route is short enough to inline: no branches and at most two lines."""
     plain = [node for node in nodes if isinstance(node, Line)]
     return len(plain) <= 2 and all(isinstance(node, Line | Leave) for node in nodes)

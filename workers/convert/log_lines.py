@@ -1,4 +1,4 @@
-"""`xlog` into `request.log`: a phrase that stays the same, and what varies as fields."""
+"""Translates `xlog` into `request.log`: a constant phrase, with the variables as fields."""
 
 from __future__ import annotations
 
@@ -67,12 +67,12 @@ _NAMES: Final = {
 
 
 def log_line(scope: Scope, function: str, texts: list[str]) -> str:
-    """The call of request.log()."""
+    """Return the `request.log()` call for an `xlog` call, or "" if it is omitted."""
     level = _BY_NAME.get(function, "info")
-    if len(texts) > 1 and _LEVEL.fullmatch(texts[-2]):  # a facility may stand before it
+    if len(texts) > 1 and _LEVEL.fullmatch(texts[-2]):  # a facility argument may precede the level
         level = _level_of(texts[-2].upper())
     if level == "debug":
-        return ""  # traces show more: docs/tracing.md
+        return ""  # use SIP traces instead: docs/tracing.md
     phrase, fields = _parts(scope, texts[-1])
     if not phrase and not fields:
         return ""
@@ -92,7 +92,7 @@ def _level_of(text: str) -> str:
 
 
 def _parts(scope: Scope, text: str) -> tuple[str, dict[str, str]]:
-    """The fixed words of a line, and its variables by name."""
+    """Split a log format string into its constant phrase and its variables by field name."""
     text = text.replace("$si:$sp", "$su").replace("$(si):$(sp)", "$su")
     words = ""
     fields: dict[str, str] = {}
@@ -104,16 +104,16 @@ def _parts(scope: Scope, text: str) -> tuple[str, dict[str, str]]:
             words = _LABEL.sub("", words)
         words += " "
         if piece.strip("$()") in ("rU", "rd", "rp") and "targets" in scope.path.uris:
-            piece = "$ru"  # of a URI that the script has set, the whole reads better
+            piece = "$ru"  # the script replaced the URI, so log all of it
         own = name_in(scope, parts(piece)) if parts(piece).base in OWN else ""
         if own and not scope.is_read(own):
-            continue  # kept for the log alone
+            continue  # the variable is only used for logging
         scope.unneeded = {own}
         marks, code = len(scope.account.marks), read(scope, piece)
         scope.unneeded = set()
         if piece == "$su" and "missing(" not in code.text:
             code = Code("request.source.hostport", BYTES)
-        del scope.account.marks[marks:]  # what is only printed decides nothing
+        del scope.account.marks[marks:]  # logged values need no entry in the report
         says_nothing = "missing(" in code.text or constant(code) is not None
         if name := "" if says_nothing else _field(piece):
             fields.setdefault(name, code.text)
@@ -121,7 +121,7 @@ def _parts(scope: Scope, text: str) -> tuple[str, dict[str, str]]:
 
 
 def _field(variable: str) -> str:
-    """A name that says what a variable holds; none for what each line has anyhow."""
+    """Return the log field name for a variable, or "" if the variable is not logged."""
     name = re.sub(r"\W+", "_", variable.partition("{")[0]).strip("_")
     if name in _TOLD:
         return ""
@@ -132,10 +132,10 @@ def _field(variable: str) -> str:
 
 
 def _phrase(words: str) -> str:
-    """Without rulers, empty brackets and what stood before a variable."""
+    """Clean up a log phrase: remove rulers, empty brackets and labels of removed variables."""
     words = _SHELLS.sub(" ", _RULERS.sub(" ", words))
     words = re.sub(r"^\s*\[?(?:ALERT|INFO|ERROR|WARNING|DEBUG|NOTICE|SCRIPT)\]?\s*:?\s", "", words)
-    words = re.sub(r"\[[\w-]*\s+\]|(?<!\S)[\])}]+(?!\S)", " ", words)  # `[$ci]` without its value
+    words = re.sub(r"\[[\w-]*\s+\]|(?<!\S)[\])}]+(?!\S)", " ", words)  # what is left of `[$ci]`
     words = re.sub(r"\s+", " ", re.sub(r"\s[,;:.|/-]+(?=\s|$)", " ", words)).strip(_ENDS)
     while trimmed := _LAST_WORDS.search(words):
         words = words[: trimmed.start()].rstrip(_ENDS)

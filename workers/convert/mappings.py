@@ -1,13 +1,21 @@
-"""The one table from their words to ours. docs/migrate.md shows the usual ones.
+"""Table of OpenSIPS and Kamailio functions, variables and settings and their equivalents.
 
-Each entry says what sipherd has and how the converter gets there, then their names:
+docs/migrate.md shows the common ones. Each entry gives sipherd's equivalent and a conversion mode,
+followed by the original names. The modes are:
 
-    done          nothing to write: true where a script asks
-    never         the same, but false
-    KIND          the entry is the code, with {0}, {1} for the arguments; it gives a KIND
-    act           as that, for what is done and not asked
-    own           a function of the same name in calls.py writes it
-    missing COST  there is nothing: the script refuses. COST is what overlooking it would cost
+`done`: no code is needed, and the call is true in a condition.
+
+`never`: no code is needed, and the call is false in a condition.
+
+A value type such as `bool`: the entry is the code, with {0} and {1} for the arguments, and yields
+that type.
+
+`act`: the entry is the code, emitted as a statement.
+
+`own`: a handler in calls.py generates the code.
+
+`missing SEVERITY`: there is no equivalent, so the policy rejects the request. SEVERITY says what
+overlooking this would affect.
 """
 
 from __future__ import annotations
@@ -15,16 +23,16 @@ from __future__ import annotations
 from typing import Final, NamedTuple
 
 SAFETY, CALLS, RECORDS, COMFORT = "safety", "calls", "records", "comfort"
-COSTS: Final = (SAFETY, CALLS, RECORDS, COMFORT)  # the dearest first
+COSTS: Final = (SAFETY, CALLS, RECORDS, COMFORT)  # most severe first
 
 
 def words(text: str) -> tuple[str, ...]:
-    """A list that reads as a line."""
+    """Split a whitespace-separated string into a tuple of words."""
     return tuple(text.split())
 
 
 class Word(NamedTuple):
-    """What one of their names becomes."""
+    """Table entry that maps an OpenSIPS or Kamailio name to its sipherd equivalent."""
 
     name: str
     ours: str
@@ -32,7 +40,7 @@ class Word(NamedTuple):
     cost: str = CALLS
 
 
-# What a request will have: until then such calls refuse.
+# Planned `Request` methods; until they exist, calls that map to them are unsupported.
 COMING: Final[frozenset[str]] = frozenset()
 
 FUNCTIONS: Final = """
@@ -468,8 +476,8 @@ the order of the targets | -
     T_branch_idx T_branch
 """
 
-# Parameters of modules, as MODULE.NAME, and words of the core. `how`: what settings.py makes of the
-# value, "nothing" where the core does it or it is kept by Python, "missing COST" where it matters.
+# Module parameters, as MODULE.NAME, and core settings. `how` names the converter in settings.py, or
+# is "nothing" if no setting is needed, or "missing SEVERITY" if there is no equivalent.
 SETTINGS: Final = """
 [listen] udp, tcp, tls, ws, wss | listener
     listen socket
@@ -623,7 +631,7 @@ def _read(table: str) -> dict[str, Word]:
 
 
 def is_coming(ours: str) -> bool:
-    """Whether our side of a row is not there yet."""
+    """Return True if an entry's sipherd equivalent is planned but not implemented yet."""
     return any(f"request.{name}(" in ours for name in COMING)
 
 

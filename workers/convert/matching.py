@@ -1,4 +1,4 @@
-"""Which methods, texts and answers a condition means."""
+"""Translation of method tests, regular expression matches and status code patterns."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from workers.convert.variables import posix
 
 
 def method_in(scope: Scope, asked: set[str]) -> Code:
-    """Whether it is one of these methods, of those that it can be here."""
+    """Build the simplest test for the methods in `asked`, given those possible at this point."""
     possible = scope.path.methods
     odd = sorted(asked - set(METHODS) - {"ACK", "CANCEL"}) if "other" in possible else []
     named = [each for each in METHODS if each in asked & possible]
@@ -49,7 +49,7 @@ def _one_of(name: str, values: list[str], equals: str, among: str) -> Code:
 
 
 def matched(scope: Scope, left: Code, right: Expression, by_lines: bool = False) -> Code:
-    """`left =~ "pattern"`; both servers take no notice of the case of letters."""
+    """Translate `left =~ "pattern"`, which is case-insensitive in both servers."""
     if not isinstance(right, Literal):
         pattern = as_bytes(scope.value(right)).text
         return Code(
@@ -71,7 +71,7 @@ def matched(scope: Scope, left: Code, right: Expression, by_lines: bool = False)
         scope.remark(
             f"=~ {text}: \\d never matched in the original; here it matches a digit", CALLS
         )
-    if by_lines and re.search(r"(?<!\[)\^|\$", text):  # of each line of a message
+    if by_lines and re.search(r"(?<!\[)\^|\$", text):  # anchors apply to each line of the message
         return Code(f"re.search({raw(text)}, {left.text}, re.I | re.M)", BOOL)
     plain = re.fullmatch(r"\^((?:[0-9#_-]|\\[+*])+)", text)
     value = as_bytes(left)
@@ -84,7 +84,7 @@ def matched(scope: Scope, left: Code, right: Expression, by_lines: bool = False)
 
 
 def status_in(scope: Scope, name: str, pattern: str) -> Code:
-    """Which answers a pattern means, said in numbers."""
+    """Translate a status code pattern into numeric comparisons."""
     found = statuses_of(pattern)
     if found is None:
         return scope.missing(pattern, "cannot tell which status codes this pattern matches")

@@ -1,4 +1,4 @@
-"""Pass after pass over the routes of a script, until one finds out nothing new."""
+"""Repeats the translation of a script's routes until it reaches a fixed point."""
 
 from __future__ import annotations
 
@@ -34,9 +34,9 @@ from workers.convert.translator import HANDLED, Translator
 from workers.convert.variables import own_name, parts, twins_in
 
 PASSES: Final = 20
-WIDENED: Final = 4  # passes after which what is known only grows
-HURRIED: Final = 5  # passes after which it grows at once to whatever has been done anywhere
-FIRST: Final = 2  # passes in which everything is looked at
+WIDENED: Final = 4  # passes after which a route's entry facts can only grow
+HURRIED: Final = 5  # passes after which they are widened to all facts seen anywhere
+FIRST: Final = 2  # initial passes in which every route is retranslated
 
 
 def translated(
@@ -45,7 +45,7 @@ def translated(
     defined: dict[str, str],
     constants: dict[str, str],
 ) -> tuple[Translator, Account]:
-    """Translate until another pass finds out nothing new."""
+    """Translate all routes repeatedly until a pass changes nothing; return it and its report."""
     by_name = {(block.kind, block.name): block for block in reversed(blocks)}
     by_name |= {
         (ANSWERED, name): block for (kind, name), block in by_name.items() if kind == "route"
@@ -77,7 +77,7 @@ def translated(
 
 
 def _functions(scope: Scope) -> list[str]:
-    """The names that routes may have as functions; the main one has its own."""
+    """Return the function names of all routes except the main one."""
     return [
         name
         for (kind, route), name in scope.names.items()
@@ -86,7 +86,7 @@ def _functions(scope: Scope) -> list[str]:
 
 
 def _repeated(blocks: list[Block], lines: list[Line]) -> set[str]:
-    """The routes that may run more than once for a request."""
+    """Return the routes that may run more than once for a request."""
     calls = []
     for block in blocks:
         text = " ".join(each.text.partition("#")[0] for each in lines[block.first : block.last + 1])
@@ -118,7 +118,7 @@ _NOTES: Final = {
         r"""(?:kex|pv|tmx|siputils|corex|ctl|jsonrpcs|htable|sanity)(?:\.so)?["']"""
     ),
 }
-_GIVEN: Final = re.compile(r"modparam\([^)]*?[\"'](\$var\(\w+\))")  # by a module
+_GIVEN: Final = re.compile(r"modparam\([^)]*?[\"'](\$var\(\w+\))")  # variables that a module sets
 _CHECKS: Final = re.compile(
     r"\b(?:db_)?check_(?:to|from)\(|db_is_(?:to|from)_authorized"
     r"|\$au *[!=]= *\$[ft]U|\$[ft]U *[!=]= *\$au"
@@ -126,17 +126,17 @@ _CHECKS: Final = re.compile(
 
 
 class Pass(Translator):
-    """One pass over all routes that are reached; the next one knows what this has found out."""
+    """One translation pass over all reachable routes; its results feed the next pass."""
 
-    ever: list[set[str | bool]]  # all that the last pass has seen done, by the field of a Fact
+    ever: list[set[str | bool]]  # all values seen in the previous pass, per `Fact` field
 
     def run(self, last: Scope | None) -> None:
-        """Translate the main route, and then what it reaches."""
+        """Translate the main route and every route reachable from it."""
         reached = dict.fromkeys(["route[]", EVERY_REPLY])
         self.ever = done_in(each.before for each in last.found.values()) if last else []
         if last:
             order = _callees_first(last.works)
-            # By turns: what comes to a route is known before it, or what those do that it calls.
+            # Alternate the order, so that facts flow from callers to callees and back.
             reached = dict.fromkeys(order if self.number % 2 else reversed(order))
         while left := [key for key in reached if key not in self.works]:
             for key in left:
@@ -153,13 +153,13 @@ class Pass(Translator):
             known.before = self._widened(key, self._coming(key, self.works))
 
     def _tell(self, key: str, known: Known) -> None:
-        """Let the routes that follow go by what has been found out."""
+        """Make a route's new results visible to the routes translated later in this pass."""
         old = dict.get(self.known, key)
         if old is not None:
             dict.__setitem__(self.known, key, replace(known, before=old.before))
 
     def _widened(self, key: str, before: Path | None) -> Path | None:
-        """After some passes what is known of a route only grows, so that it comes to an end."""
+        """Widen a route's entry facts in later passes, so that the iteration terminates."""
         known = dict.get(self.known, key)
         if self.number < WIDENED or before is None:
             return before
@@ -168,7 +168,7 @@ class Pass(Translator):
         return path if self.number < HURRIED or path == old else path.widened(self.ever)
 
     def _entering_now(self, key: str, last: Scope) -> Path | None:
-        """What comes to a route, by what this pass has found out already."""
+        """Return a route's entry facts, using the calls found so far in this pass."""
         known = dict.get(self.known, key)
         if known is None:
             return None
@@ -178,7 +178,7 @@ class Pass(Translator):
         return path
 
     def _work(self, key: str, block: Block, last: Scope | None) -> Work:
-        """Translate a route, unless nothing that it goes by has changed."""
+        """Translate a route, or reuse the previous result if its inputs are unchanged."""
         path = self._entering_now(key, last) if last else None
         old = last.works.get(key) if last and self.number > FIRST else None
         if old and last and old.before == path and self._is_as_before(last, old):
@@ -190,13 +190,13 @@ class Pass(Translator):
         return Work(self.function, known, path, self.known.asked, self.kept.asked, said)
 
     def _is_as_before(self, last: Scope, work: Work) -> bool:
-        """Whether all that a route went by is what it was."""
+        """Return True if nothing that a route's previous translation depended on has changed."""
         if (self.settled, self.asked, self.leaking) != (last.settled, last.asked, last.leaking):
             return False
         return not (self.known.has_changed(work.routes) or self.kept.has_changed(work.variables))
 
     def _learn(self, key: str, work: Work) -> None:
-        """Put together what the routes tell the next pass."""
+        """Merge one route's results into the state for the next pass."""
         self.found[key] = replace(work.known)
         for name, kept in work.function.keeps.items():
             all_kept = self.keeping.setdefault(name, Kept())
@@ -214,7 +214,7 @@ class Pass(Translator):
             self.account.cover(block.first, block.last, "only writes to the log")
 
     def _coming(self, key: str, works: dict[str, Work]) -> Path | None:
-        """All that come to a route from these."""
+        """Return the union of the facts at all calls of a route, or None if it is never called."""
         found: Path | None = None
         for work in works.values():
             path = work.function.calls.get(key)
@@ -224,7 +224,7 @@ class Pass(Translator):
 
 
 def _callees_first(works: dict[str, Work]) -> list[str]:
-    """Routes, each behind those that it reaches, as far as they do not reach each other."""
+    """Return the routes in depth-first post-order: callees before callers, except in cycles."""
     found: dict[str, None] = {}
     begun: set[str] = set()
     for first in works:

@@ -1,4 +1,4 @@
-"""`pv_auth_check()` and its like: a password that the script reads by SQL."""
+"""Translates `pv_auth_check()` and similar, where the script reads the password by SQL."""
 
 from __future__ import annotations
 
@@ -17,9 +17,9 @@ from workers.convert.tokens import TEXT
 from workers.convert.variables import text_with_variables
 
 ELSEWHERE: Final = "external password source: write find_password(server, name, realm)"
-SETTLED: Final = 2  # passes after which it is known where passwords come from
+SETTLED: Final = 2  # passes after which the source of each password is known
 SPEC: Final = "password_spec of auth"
-HASHED: Final = ("1", "3", "5", "7", "9")  # how flags with 1 among them end
+HASHED: Final = ("1", "3", "5", "7", "9")  # last digits of flag values that have bit 1 (HA1) set
 PLAIN: Final = "calculate_ha1 of auth"
 FINDS: Final = '''
 async def find_password(server: Server, name: bytes, realm: bytes) -> str | bytes | None:
@@ -32,23 +32,24 @@ async def find_password(server: Server, name: bytes, realm: bytes) -> str | byte
 
 
 class Origin(NamedTuple):
-    """The statement whose answer a variable holds, or one column of that."""
+    """The SQL query whose result a variable holds, and optionally the column."""
 
     question: re.Match[str]
     column: str = ""
 
 
 def own_password(scope: Scope, call: Call) -> Code:
-    """`sql_query(...); pv_auth_check("$fd", "$dbr(r=>[0,0])", "0", "1")`."""
+    """Translate `pv_auth_check()` after an SQL query into `authorize()` plus `find_password`."""
     if scope.number >= SETTLED and scope.row not in scope.passwords:
-        return scope.missing(text_of(call), ELSEWHERE, SAFETY)  # and the log does not tell it
+        # also keeps the password out of the log
+        return scope.missing(text_of(call), ELSEWHERE, SAFETY)
     is_spec = call.name in ("pv_www_authorize", "pv_proxy_authorize")
     password = scope.constants.get(SPEC, "") if is_spec else first(scope, call, 1)
     is_hashed = PLAIN not in scope.constants if is_spec else first(scope, call, 2).endswith(HASHED)
     sides = "from|to" if scope.path.methods == {"REGISTER"} else "from"
     found = _function(scope, text_with_variables(scope, password).text, is_hashed, sides)
     if found and "=realm" in found and not re.fullmatch(r"\$[ft]d|", first(scope, call)):
-        found = None  # another name than that of the domain
+        found = None  # the realm is not the domain
     others = {text for row, text in scope.passwords.items() if row != scope.row}
     if found is None or others - {found} or scope.is_kept(SUBSCRIBERS):
         scope.passwords.pop(scope.row, None)
@@ -57,20 +58,23 @@ def own_password(scope: Scope, call: Call) -> Code:
     return asked(scope, Call("auth_check", [*call.arguments[:1], Literal(TEXT, '""'), OWN]))
 
 
-OWN: Final = Literal(TEXT, '"1"')  # the one whose password has been read is the one who calls
+OWN: Final = Literal(TEXT, '"1"')  # flags: the authenticated user must be the caller
 _ASKS: Final = re.compile(r'answer = await request\.sql_query\(("(?:\\.|[^"\\])*")((?:, .*)?)\)')
 _VALUE: Final = re.compile(r"(\w+)=([^,]+?)(?=, \w+=|$)")
 
 
 def _function(scope: Scope, password: str, is_hashed: bool, sides: str) -> str | None:
-    """`find_password`, if the lines before have read this password for a name alone."""
+    """Return the source of `find_password`, or None if no earlier query gives the password.
+
+    The query must depend only on the user name, the realm and constants.
+    """
     held: dict[str, Origin | None] = {}
     for node in scope.nodes:
         if isinstance(node, Line):
             name, _, value = node.text.partition(" = ")
             asks = _ASKS.fullmatch(node.text)
             held[_plain(name)] = Origin(asks) if asks else _origin(value, held)
-        elif " = " in flat([node]):  # it may have another password now
+        elif " = " in flat([node]):  # the password variable may have been reassigned
             held = {}
     origin = _origin(password, held)
     if origin is None or not origin.column:
@@ -92,20 +96,20 @@ def _function(scope: Scope, password: str, is_hashed: bool, sides: str) -> str |
 
 
 def _origin(value: str, held: dict[str, Origin | None]) -> Origin | None:
-    """Where a value comes from, by what the variables hold."""
+    """Return the query and column that a value comes from, or None if unknown."""
     found = re.fullmatch(r'\(?(.+)\.first\.get\("(\w+)"\) or b""\)?', value)
     origin = held.get(_plain(found[1] if found else value))
     return Origin(origin.question, found[2]) if origin and found else origin
 
 
 def _plain(text: str) -> str:
-    """A variable's name, whether it is local or one of request.values."""
+    """Return a variable's name, whether it is local or one of request.values."""
     kept = re.fullmatch(r'request\.values(?:\.get\(|\[)"(\w+)".*', text)
     return kept[1] if kept else text
 
 
 def _whose(value: str, sides: str) -> str | None:
-    """What a value says of the user: his name or his realm; what is fixed stays."""
+    """Map a query parameter to "name" or "realm"; keep constants; return None for anything else."""
     if re.fullmatch(r'b?"[^"\\]*"|\d+', value):
         return value
     if value == "claimed_user(request)":
@@ -115,7 +119,7 @@ def _whose(value: str, sides: str) -> str | None:
 
 
 def without_question(nodes: Nodes, passwords: Iterable[str]) -> Nodes:
-    """The same without what has only read a password: find_password() does it now."""
+    """Remove the password queries that `find_password()` now performs."""
     asked = re.findall(r'server\.sql_query\(\s*("(?:\\.|[^"\\])*")', "".join(passwords))
     whole = ""
     while asked and whole != flat(nodes):
@@ -125,7 +129,7 @@ def without_question(nodes: Nodes, passwords: Iterable[str]) -> Nodes:
 
 
 def _without(nodes: Nodes, asked: list[str], whole: str) -> Nodes:
-    """Without these questions and what takes their answers, where nobody reads it."""
+    """Remove the given queries and the assignments of their results, if they are unused."""
     made: Nodes = []
     for node in nodes:
         if isinstance(node, Fork):
@@ -135,7 +139,8 @@ def _without(nodes: Nodes, asked: list[str], whole: str) -> Nodes:
         name = text.partition(" = ")[0]
         takes = re.match(r"\w+ = \(?(?:answer$|\w+\.first\.get\()", text)
         asks = any(text.startswith(f"answer = await request.sql_query({each}") for each in asked)
-        code = re.sub(r'"(?:\\.|[^"\\])*"', "", whole)  # a column may be called the same
+        # ignore strings, where a column may have the same name
+        code = re.sub(r'"(?:\\.|[^"\\])*"', "", whole)
         if not (takes or asks) or len(re.findall(rf"\b{name}\b", code)) > 1:
             made.append(node)
     return made

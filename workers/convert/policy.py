@@ -1,4 +1,4 @@
-"""The whole routing.py: functions in the order of the script, with what they need."""
+"""Assembles routing.py: the functions in script order, with their helpers and imports."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from workers.convert.scope import (
 )
 from workers.convert.translator import HANDLED, Translator
 
-# Small functions that a script gets if it needs them.
+# Helper functions that are added to the generated policy if it uses them.
 HELPERS: Final = {
     "claimed_user": '''
 def claimed_user(request: Request) -> bytes:
@@ -201,17 +201,17 @@ IMPORTS: Final = {
 
 
 class Policy:
-    """Puts the functions together."""
+    """Assembles the translated routes into the source text of the policy module."""
 
     def __init__(self, translator: Translator, title: str, timers: Iterable[str] = ()) -> None:
         self.translator = translator
-        self.timers = timers  # functions without a request
+        self.timers = timers  # source of the periodic task functions
         self.title = title
         self.waiting: set[str] = set()
         self.refuses_route = False
 
     def text(self) -> str:
-        """The module."""
+        """Return the complete source text of routing.py."""
         functions = []
         self._refuse_route()
         called = self._called()
@@ -240,7 +240,10 @@ class Policy:
         return f'"""{self.title}\n"""\n\n{_imports(constants + body)}{constants}\n\n{body}\n'
 
     def _refuse_route(self) -> None:
-        """Their t_relay() pays no heed to the Route of a new request, ours would follow it."""
+        """Add the preloaded Route check and the B2BUA in-dialog relay to the main route.
+
+        The original t_relay() ignores the Route of an initial request, but sipherd would follow it.
+        """
         known = self.translator.found.get("route[]")
         text = "".join(flat(each.nodes) for each in self.translator.found.values())
         self.refuses_route = KNOWS_ROUTE not in self.translator.constants and "relay" in text
@@ -249,13 +252,13 @@ class Policy:
         if known and STANDS_BETWEEN in text:
             known.nodes = [relay_within(), *known.nodes]
         refusal = route_refusal(TRUE)
-        if known and refusal in known.nodes:  # so nobody else has to ask
+        if known and refusal in known.nodes:  # the main route checks it, so other routes need not
             for key, each in self.translator.found.items():
                 if key != "route[]":
                     each.nodes = without(each.nodes, refusal)
 
     def only_function(self) -> str | None:
-        """What stands below the head of the main route, if that calls no other one."""
+        """Return the body of the main route's function, or None if it calls other routes."""
         called = self._called()
         if called != ["route[]"]:
             return None
@@ -264,7 +267,7 @@ class Policy:
         return self._function("route[]", block, known).partition(":\n")[2]
 
     def _called(self) -> list[str]:
-        """The routes that are functions of their own: the main one, then as they stand."""
+        """Return the routes that become functions: the main route first, then in script order."""
         text = "".join(flat(known.nodes) for known in self.translator.found.values())
         said = set(re.findall(r"(?<![.\w])\w+(?=\(|\)|$)|(?<=on_failure=)\w+", text, re.MULTILINE))
         names = []
@@ -295,7 +298,7 @@ class Policy:
         writer = Writer({**words, "break": "", "continue": ""})
         nodes = without_question(list(known.nodes), self.translator.passwords.values())
         while gives == "None" and nodes and isinstance(nodes[-1], Leave):
-            nodes.pop()  # where it ends anyhow
+            nodes.pop()  # the function ends here anyway
         writer.body(nodes, 1, is_tail=gives == "None")
         if gives != "None" and not ends(nodes):
             writer.out.append(f"    return {words['return']}")
@@ -322,10 +325,11 @@ class Policy:
         return self.translator.names[kind, name]
 
     def _waiting(self, called: list[str]) -> set[str]:
-        """The functions that wait for something, or for one that does."""
+        """Return the names of the functions that must be async, directly or through a call."""
         texts = {self._name(key): _code(self.translator.found[key].nodes) for key in called}
         found = {name for name, text in texts.items() if "await " in text}
-        if any(_ARMED.search(text) for text in texts.values()):  # whichever it is
+        # any failure route may be the armed one
+        if any(_ARMED.search(text) for text in texts.values()):
             found |= {
                 "on_failure",
                 *(self._name(key) for key in called if key[0] == "f"),
@@ -340,7 +344,7 @@ class Policy:
         return found
 
     def _awaited(self, text: str) -> str:
-        """Calls of those with their `await`."""
+        """Insert `await` before each call of an async function."""
         if not self.waiting:
             return text
         names = "|".join(map(re.escape, sorted(self.waiting, key=len, reverse=True)))
@@ -356,18 +360,18 @@ class Policy:
 
 
 def _code(nodes: Nodes) -> str:
-    """All that a tree says, without its quoted texts."""
+    """Return the code in a node tree without string literals and comments."""
     return re.sub(_NO_CODE, "", flat(nodes))
 
 
 def _in_code(pattern: str, new: str, text: str) -> str:
-    """`re.sub()` that leaves quoted texts and comments alone."""
+    """Substitute like `re.sub()`, but not inside string literals and comments."""
     return re.sub(f"({_NO_CODE})|{pattern}", lambda found: found[1] or found.expand(new), text)
 
 
 _NO_CODE: Final = r""""(?:\\.|[^"\\\n])*"|'(?:\\.|[^'\\\n])*'|#.*"""
 _ARMED: Final = re.compile(r"\bon_failure\(")
-_SAYS_SO: Final = re.compile(  # a last condition that is the result
+_SAYS_SO: Final = re.compile(  # a final condition that can be returned directly
     r"^(    )if ((?:await )?\w+\([^()]*\)):\n        return True\n    return False$", re.MULTILINE
 )
 _PARAMETERS: Final = {
@@ -386,7 +390,7 @@ def on_reply(request: Request, reply: Reply) -> None:
 
 
 def _about(block: Block, key: str) -> str:
-    """A docstring: what the owner says of his route, or its name."""
+    """Return a route function's docstring: the script's comment on the route, or its name."""
     text = ""
     for comment in block.comments[-3:]:
         lines = [line for line in said([comment]) if line[0] not in "-["]
@@ -399,7 +403,7 @@ def _about(block: Block, key: str) -> str:
 
 
 def _shortened(nodes: Nodes) -> list[str]:
-    """What a function asks for several times gets a name."""
+    """Replace repeated From and To URI parsing with variables; return their assignments."""
     text = flat(nodes)
     made = []
     for name, long in (
@@ -415,7 +419,7 @@ def _shortened(nodes: Nodes) -> list[str]:
 
 
 def without(nodes: Nodes, left_out: Fork) -> Nodes:
-    """The same without a condition, wherever it stands."""
+    """Return the node tree with every occurrence of the `if` node `left_out` removed."""
     for each in nodes:
         if isinstance(each, Fork):
             each.then, each.other = (without(way, left_out) for way in (each.then, each.other))
@@ -423,7 +427,7 @@ def without(nodes: Nodes, left_out: Fork) -> Nodes:
 
 
 def replace_in(nodes: Nodes, old: str, new: str) -> None:
-    """Say something else wherever it stands as code."""
+    """Replace `old` with `new` in the code of a node tree, but not in string literals."""
     for node in nodes:
         if isinstance(node, Line):
             node.text = _in_code(re.escape(old), new, node.text)
@@ -436,7 +440,7 @@ def replace_in(nodes: Nodes, old: str, new: str) -> None:
 
 
 def _imports(body: str) -> str:
-    """What the functions use, in the order that linters want."""
+    """Return the import statements that the generated code needs, sorted as linters expect."""
     said = set(re.findall(r"(?<![.\w\"])\w+\b(?! =)|(?<=: )\w+(?= = )", body))
     used = [line for name, line in IMPORTS.items() if name in said]
     if "(server: Server" in body:

@@ -1,4 +1,4 @@
-"""Follows includes and `#!ifdef`, and knows what `#!define` and `#!substdef` say."""
+"""Script preprocessor: includes, `#!ifdef`, `#!define` and `#!substdef`."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from typing import Final, NamedTuple
 from workers.convert.code import split
 from workers.convert.reading import Line, lines_of, uses_m4
 
-DEEPEST: Final = 16  # includes within includes
+DEEPEST: Final = 16  # maximum include depth
 MOST_LINES: Final = 200_000
 _COMPARES: Final = re.compile(r"(\w+)\s*([=!<>]=|[<>])\s*(\w+|\"[^\"]*\"|'[^']*')")
 _SIGNS: Final[dict[str, Callable[[int, int], bool]]] = {
@@ -37,7 +37,7 @@ _TEMPLATE: Final = re.compile(r"\{%.*?%\}|<%.*?%>")
 _PLACEHOLDER: Final = re.compile(r"\{\{\{?\s*(.*?)\s*\}?\}\}|\$\{(\w+)[^}]*\}|@@(\w+)@@")
 
 
-# Modules that only one of the two has. For OpenSIPS `#!ifdef` is a comment.
+# Modules that identify each server. In OpenSIPS, `#!ifdef` is only a comment.
 _OPENSIPS: Final = re.compile(r"^\s*loadmodule\s+[\"'][^\"']*(?:proto_|signaling|sipmsgops)", re.M)
 _KAMAILIO: Final = re.compile(
     r"^\s*(?:#!(?:KAMAILIO|SER)|request_route|loadmodule.*(?:pv|kex)\.so)", re.M
@@ -45,17 +45,17 @@ _KAMAILIO: Final = re.compile(
 
 
 class Substitution(NamedTuple):
-    """One `#!substdef`: what is replaced everywhere, in texts as well."""
+    """A `#!substdef` replacement, which also applies inside strings."""
 
     pattern: re.Pattern[str]
     text: str
-    quoted: str = ""  # what stands in its place outside texts, where that is another
+    quoted: str = ""  # replacement outside strings, if it differs
 
     def within(self, line: str) -> str:
-        """A line with it."""
+        """Return `line` with this substitution applied."""
         if not self.quoted:
             return self.pattern.sub(lambda _: self.text, line)
-        pieces = re.split(r"""("(?:\\.|[^"\\])*"|'[^']*')""", line)  # texts at odd places
+        pieces = re.split(r"""("(?:\\.|[^"\\])*"|'[^']*')""", line)  # odd indexes are the strings
         said = (self.quoted, self.text)
         return "".join(
             self.pattern.sub(lambda _, new=said[at % 2]: new, each)
@@ -64,7 +64,7 @@ class Substitution(NamedTuple):
 
 
 class Remark(NamedTuple):
-    """What became of a line that the grammar does not see."""
+    """Report note for a line consumed by the preprocessor; `matters` if it needs a decision."""
 
     line: Line
     matters: bool
@@ -72,7 +72,7 @@ class Remark(NamedTuple):
 
 
 class Preprocessor:
-    """Reads a script and what it includes; `lines` are those that count."""
+    """Reads a script and its includes; `lines` holds the active lines after preprocessing."""
 
     def __init__(self, script: Path, defined: dict[str, str]) -> None:
         self.root = script.parent
@@ -84,9 +84,9 @@ class Preprocessor:
         self.substitutions: list[Substitution] = []
         self.names = set(defined)
         self.is_opensips = False
-        self.replaced: set[str] = set()  # names that stand in no line any more
-        self._in_comment = False  # behind a /* that an earlier line has left open
-        self.mode = 0o666  # the rights that all files give
+        self.replaced: set[str] = set()  # names already substituted in all lines
+        self._in_comment = False  # inside a /* comment opened on an earlier line
+        self.mode = 0o666  # intersection of all source files' permissions
         self._fixed = frozenset(defined)
         self.ran_m4 = uses_m4(script)
         self._read(script, 0)
@@ -215,7 +215,7 @@ class Preprocessor:
         self.conditions.append((f"{name} is {'not ' if word == 'ifdef' else ''}defined", holds))
 
     def _is_so(self, text: str) -> bool:
-        """`NAME`, `!NAME` or `NAME >= 5`, and what `||`, `&&` and brackets make of them."""
+        """Evaluate an `#!ifexp` expression: names, comparisons, `!`, `||`, `&&` and parentheses."""
         plain = text.strip()
         for sign, joined in (("||", any), ("&&", all)):
             if len(ways := split(plain, (sign,))) > 1:
@@ -241,7 +241,7 @@ class Preprocessor:
         name, value = found[1], found[2]
         known = name in self.names
         if "env" in word:
-            return  # what the old server's surroundings say is for -A
+            return  # environment values must be given with -A
         if name in self._fixed or (known and word == "trydef"):
             return
         self.names.add(name)
@@ -280,6 +280,6 @@ def _opposite(name: str) -> str:
 
 
 def left_out(remarks: list[Remark]) -> dict[str, None]:
-    """The conditions that another name would fulfil, each once."""
+    """Return the distinct conditions that excluded lines and that defining a name would meet."""
     texts = (each.text.removeprefix("skipped: ") for each in remarks if "skipped: " in each.text)
     return dict.fromkeys(text for text in texts if not text.endswith(" is defined"))

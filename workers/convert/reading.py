@@ -1,4 +1,4 @@
-"""Text files as people have them: whatever encoding and line ends, and m4 run first."""
+"""Reads script files in any common encoding and line ending, running m4 where needed."""
 
 from __future__ import annotations
 
@@ -15,11 +15,12 @@ M4: Final = re.compile(
 )
 _SYNC: Final = re.compile(r'#line (\d+)(?: "(.*)")?')
 M4_SECONDS: Final = 20
-POWERS: Final = ("syscmd", "esyscmd", "builtin", "debugfile", "maketemp", "mkstemp")  # not for text
+# disabled m4 builtins that have side effects
+POWERS: Final = ("syscmd", "esyscmd", "builtin", "debugfile", "maketemp", "mkstemp")
 
 
 class Line(NamedTuple):
-    """A line and where it stands."""
+    """A source line with its file name and line number."""
 
     file: str
     number: int
@@ -27,12 +28,12 @@ class Line(NamedTuple):
 
     @property
     def place(self) -> str:
-        """How people find it: "opensips.cfg:310"."""
+        """The line's location, such as "opensips.cfg:310"."""
         return f"{self.file}:{self.number}"
 
 
 def decode(data: bytes) -> str:
-    """Text in UTF-8 or, as no other encoding fails everywhere, in Latin-1; line ends are LF."""
+    """Decode UTF-8 or UTF-16 text, falling back to Latin-1, and normalize line endings to LF."""
     if data.startswith((b"\xff\xfe", b"\xfe\xff")):
         text = data.decode("utf-16", "replace")
     else:
@@ -44,14 +45,14 @@ def decode(data: bytes) -> str:
 
 
 def read(path: Path) -> str:
-    """A file's text; an OSError if it is not there."""
+    """Return a script file's decoded text; raise OSError if it is missing."""
     if path.stat().st_size > MOST_BYTES:
         raise ConfigError([f"{path}: a script may not exceed {MOST_BYTES >> 20} MiB."])
     return decode(path.read_bytes())
 
 
 def lines_of(path: Path, root: Path) -> list[Line]:
-    """The lines of a file, named as seen from the folder of the first one; m4 has been run."""
+    """Return a file's lines, after m4 if needed, with the file name relative to `root`."""
     name = path.relative_to(root).as_posix() if path.is_relative_to(root) else str(path)
     text = read(path)
     if M4.search(text):
@@ -60,12 +61,12 @@ def lines_of(path: Path, root: Path) -> list[Line]:
 
 
 def uses_m4(path: Path) -> bool:
-    """Whether m4 has to make the script first."""
+    """Return True if a script contains m4 macros."""
     return bool(M4.search(read(path)))
 
 
 def _after_m4(path: Path, name: str) -> list[Line]:
-    """What m4 makes of a file, each line with its place in the source."""
+    """Run m4 on a file and return the output lines with their original locations."""
     try:
         ran = subprocess.run(
             ["m4", "-s", *(f"-U{name}" for name in POWERS), "--", path.name],
@@ -84,7 +85,7 @@ def _after_m4(path: Path, name: str) -> list[Line]:
     for text in decode(ran.stdout).split("\n"):
         if sync := _SYNC.fullmatch(text):
             number = int(sync[1]) - 1
-            if sync[2]:  # m4 names a file only where another one begins
+            if sync[2]:  # m4 only names the file when it changes
                 file = (Path(name).parent / sync[2]).as_posix()
             continue
         number += 1

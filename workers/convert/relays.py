@@ -1,4 +1,4 @@
-"""Where requests go: lookup, gateways, next hops, and what follows when nobody answers."""
+"""Translation of routing calls: location lookup, gateways, next hops, relay and failover."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ from workers.convert.variables import text_with_variables, uri_now
 
 
 def lookup(scope: Scope, call: Call) -> Code:
-    """`lookup("location")`: what relay() gets."""
+    """Translate `lookup("location")` into `request.lookup()`, which sets the relay targets."""
     if _is_elsewhere(scope, call):
         return FALSE
     uri = argument(scope, call.arguments[2]).text if len(call.arguments) > 2 else ""
@@ -63,13 +63,13 @@ def lookup(scope: Scope, call: Call) -> Code:
     scope.path.change(where="targets", uri="targets")
     scope.rc = Code("-1", INT) if uri else UNFOUND
     found = Code(f"request.lookup({uri})", "list")
-    if is_changed:  # where nobody is registered, it goes where `$ru =` has said
+    if is_changed:  # if there is no binding, keep the URI set by `$ru =`
         scope.line(f"phones = {found.text}")
         scope.write("targets", Code(f"phones or {scope.read('targets').text}", "list"))
     code = Code("phones", "list") if is_changed else scope.given("targets", found)
     if hops and scope.conditional:
         raise Entangled
-    if hops:  # a phone that is found replaces them
+    if hops:  # a successful lookup replaces the next hop and gateways
         scope.effect(code)
         code = code if is_changed else scope.read("targets")
         assigned = set(scope.function.assigned)
@@ -79,12 +79,12 @@ def lookup(scope: Scope, call: Call) -> Code:
                 scope.write(each, literal("") if each == "next_hop" else NOTHING)
                 made, scope.nodes = scope.nodes, outer
                 scope.nodes.append(Fork(code, made, []))
-        scope.function.assigned = assigned  # where none is found, they are what they were
+        scope.function.assigned = assigned  # if the lookup fails, they keep their values
     return code
 
 
 def _is_elsewhere(scope: Scope, call: Call) -> bool:
-    """Whether this looks into a table in which the script saves nobody, such as "aliases"."""
+    """Return True if a lookup uses a table that the script never saves to, such as "aliases"."""
     saved = scope.kept.get(SAVED)
     table = first(scope, call)
     if table in ("", "location", *(saved.kinds if saved else ())):
@@ -97,7 +97,7 @@ SAVED: Final = "tables of registrations"
 
 
 def registered(scope: Scope, call: Call) -> Code:
-    """Whether somebody is registered."""
+    """Translate `registered()` into a location lookup that does not change the targets."""
     if _is_elsewhere(scope, call):
         return FALSE
     uri = argument(scope, call.arguments[1]).text if len(call.arguments) > 1 else ""
@@ -105,7 +105,7 @@ def registered(scope: Scope, call: Call) -> Code:
 
 
 def relay(scope: Scope, call: Call) -> Code:
-    """`t_relay()`: to whom is known from what came before it."""
+    """Translate `t_relay()`, using the destination that the preceding statements have set."""
     if scope.function.context == REPLY:
         return scope.missing(
             text_of(call), "responses are routed by Via and cannot be relayed", CALLS
@@ -124,10 +124,10 @@ def relay(scope: Scope, call: Call) -> Code:
 
 
 def _relay_to_address(scope: Scope, call: Call) -> None:
-    """`forward("10.0.0.1", 5060)`, `t_relay("udp:10.0.0.1:5060")`; flags say nothing of it."""
+    """Set the next hop from a relay call's address argument, as in `forward("10.0.0.1", 5060)`."""
     said = [first(scope, call, at).removeprefix("sip:") for at in range(len(call.arguments))]
     if len(said) > 1 and said[1].isdigit() and re.fullmatch(r"[a-z][\w-]*", said[0], re.I):
-        said[0] += f":{said[1]}"  # a name without a dot, as in a network of containers
+        said[0] += f":{said[1]}"  # a host name without a dot, as in a container network
     places = [(at, found) for at, each in enumerate(said) if (found := _PLACE.fullmatch(each))]
     if not places:
         return
@@ -167,14 +167,14 @@ def _relay(scope: Scope, where: list[str]) -> None:
 
 
 def _remark_on_same_place(scope: Scope) -> None:
-    """After a failure `t_relay()` alone goes where the last one went."""
+    """Warn that in a failure_route the original `t_relay()` reuses the previous destination."""
     is_changed = any("host=" in getattr(node, "text", "") for node in scope.nodes)
     if scope.function.context == FAILURE and not is_changed:
         scope.remark("t_relay() reused the last destination; this uses the Request-URI", CALLS)
 
 
 def _relay_either_way(scope: Scope, where: list[str]) -> None:
-    """To gateways if some have been chosen, else elsewhere."""
+    """Emit a run-time choice: relay to gateways if any were selected, else to the other targets."""
     name = taken(scope, "gateways")
     others = [each for each in where if each != "gateways"]
     path, outer = scope.path, scope.nodes
@@ -201,7 +201,7 @@ def _relay_to_gateways(scope: Scope, name: str) -> None:
 
 
 def _awaited(scope: Scope, text: str, name: str) -> None:
-    """A relay, and the failure_route that follows."""
+    """Emit a relay call, awaited if its outcome is needed, and any armed failure_route."""
     is_armed = any(scope.does_something("failure_route", each) for each in scope.path.failures)
     unplaced = scope.function.unplaced if name == "way" else None
     if unplaced:
@@ -217,17 +217,18 @@ def _awaited(scope: Scope, text: str, name: str) -> None:
 
 
 def try_next(scope: Scope) -> str:
-    """After which answers the failure_route takes the next gateway."""
+    """Return the failover argument for `relay_to()` with a leading comma, or ""."""
     found = next_after(scope, sorted(map(str, scope.path.failures - {""})))
     return f", {found}" if found else ""
 
 
 def on_failure(scope: Scope, call: Call) -> Code:
-    """`t_on_failure("X")`: it follows the next relay."""
+    """Translate `t_on_failure("X")`, which arms a failure_route for the next relay."""
     name = first(scope, call)
     scope.path.change(failure=name if ("failure_route", name) in scope.blocks else "")
-    scope.keep("on_failure").kinds.add(ANY)  # a caller may have to hear of it
-    if scope.is_read_here("on_failure"):  # for where it is not known which one is armed
+    scope.keep("on_failure").kinds.add(ANY)  # a calling route may need to know it
+    # for places where the armed route is only known at run time
+    if scope.is_read_here("on_failure"):
         is_of_use = scope.does_something("failure_route", name)
         value = scope.names["failure_route", name] if is_of_use else "None"
         scope.write("on_failure", Code(value, ANY))
@@ -235,18 +236,18 @@ def on_failure(scope: Scope, call: Call) -> Code:
 
 
 def on_branch(scope: Scope, call: Call) -> Code:
-    """`t_on_branch("X")`: it precedes the next relay."""
+    """Translate `t_on_branch("X")`, which arms a branch_route for the next relay."""
     scope.path.change(branch=first(scope, call))
     return TRUE
 
 
 def on_reply(scope: Scope, call: Call) -> Code:
-    """`t_on_reply("X")`: on_reply() looks which one is meant."""
+    """Translate `t_on_reply("X")` by storing the route for `on_reply()` to call."""
     name = first(scope, call)
     if scope.does_something("onreply_route", name):
         scope.keep(ARMED).kinds.add(name)
         scope.line(f'request.values["on_reply"] = {scope.names["onreply_route", name]}')
-    elif scope.is_kept(ARMED):  # one that only writes to the log replaces the other, too
+    elif scope.is_kept(ARMED):  # a route that only logs still replaces the previous one
         scope.line('request.values.pop("on_reply", None)')
     return TRUE
 
@@ -255,7 +256,7 @@ ARMED: Final = "routes for answers that do something"
 
 
 def check_status(scope: Scope, call: Call) -> Code:
-    """`t_check_status("486|408")`."""
+    """Translate `t_check_status("486|408")` and related tests of the response."""
     owner = {REPLY: "reply", FAILURE: "outcome"}.get(scope.function.context)
     if owner is None:
         return scope.missing(text_of(call), "use the outcome of await request.relay()", CALLS)
@@ -269,31 +270,31 @@ def check_status(scope: Scope, call: Call) -> Code:
 
 
 def _is_first(scope: Scope) -> bool:
-    """Whether the request has gone nowhere yet; a failure_route may call other routes."""
+    """Return True if the request has not been relayed yet, even via a failure_route's callee."""
     return scope.function.context == REQUEST and scope.path.acted != {True}
 
 
 def has_tried_all(scope: Scope, call: Call) -> bool:
-    """Whether `load_balance()` after a failure asks for those that relay_to() has tried already."""
+    """Return True if `load_balance()` after a failure retries a set that relay_to() exhausted."""
     balanced = scope.kept.get(BALANCED)
     is_next = not _is_first(scope) and call.name in ("load_balance", "lb_start")
     return is_next and balanced is not None and first(scope, call) in balanced.kinds
 
 
 def choose_gateway(scope: Scope, call: Call) -> Code:
-    """`ds_select_dst(1, 4)`: relay_to() chooses."""
+    """Translate a gateway selection such as `ds_select_dst(1, 4)` into the set for relay_to()."""
     name = call.name
     if has_tried_all(scope, call):
         return FALSE
     if name in ("route_to_carrier", "route_to_gw"):
         return scope.missing(text_of(call), "routes() selects by dr_rules, not by name", CALLS)
-    needed = ""  # a resource that the gateway has to have
+    needed = ""  # load_balancer resource that the gateway must have
     _name_group(scope, first(scope, call))
     if name.startswith("ds_"):
         group = argument(scope, call.arguments[0]) if call.arguments else literal("1")
         made = _set_of("dispatcher-" if FROM_LIST in scope.constants else "dispatcher:", group)
         limit = first(scope, call, 2)
-        if KAMAILIO not in scope.constants:  # `"f", , 3`, or `"fM3"` as older ones say
+        if KAMAILIO not in scope.constants:  # `"f", , 3`, or `"fM3"` in older versions
             limit = first(scope, call, 4) or limit.rpartition("M")[2].strip()
         if name.endswith("domain"):
             scope.constants[REWRITES_URI] = ""
@@ -325,7 +326,7 @@ def choose_gateway(scope: Scope, call: Call) -> Code:
 
 
 def _stay_together(scope: Scope, call: Call, how: str) -> None:
-    """`ds_select_dst(1, 0)`: requests that share something go to the same gateway."""
+    """Translate the dispatcher algorithm into a hash key, or priority or weight ordering."""
     if how == "8":
         scope.constants[BY_PRIORITY] = ""
     if how in ("9", "11"):
@@ -361,12 +362,15 @@ def _set_of(beginning: str, group: Code) -> Code:
 
 
 def next_gateway(scope: Scope, call: Call) -> Code:
-    """The first one for a request; after a failure relay() and relay_to() have tried them all."""
+    """Translate `ds_next_dst()` and similar: True before the first relay, False after a failure.
+
+    By then relay() or relay_to() has already tried all destinations.
+    """
     return TRUE if _is_first(scope) else FALSE
 
 
 def from_gateway(scope: Scope, call: Call) -> Code:
-    """Whether a gateway sent this; of which set cannot be told."""
+    """Translate `ds_is_from_list()` and similar; the test cannot distinguish gateway sets."""
     if scope.function.context == REPLY:
         return scope.missing(text_of(call), "use reply.target for the response's source", CALLS)
     if call.name == "goes_to_gw":
@@ -392,19 +396,22 @@ LIMIT: Final = "how many gateways of a dispatcher are tried"
 
 
 def _name_group(scope: Scope, group: str) -> None:
-    """Note a set that the script tells from others."""
+    """Record a gateway set that the script refers to by name or number."""
     if group and group != "-1":
         scope.keep(GROUPS).kinds.add(group)
 
 
 def loose_route(scope: Scope, call: Call) -> Code:
-    """Within a call the Route has to be ours; a new request should not bring one."""
+    """Translate `loose_route()`: in-dialog, the Route must be ours; else test for a preloaded
+    one.
+    """
     up = scope.path.in_dialog
     if up is not True and scope.function.context == REQUEST:
         scope.constants[KNOWS_ROUTE] = ""
     scope.rc = Code("-1", INT)
     new = "request.has_route"
-    if CALLED_BY_PATH in scope.constants:  # a registrar's calls bring our own Route
+    # calls from the registrar carry this server's Path as their Route
+    if CALLED_BY_PATH in scope.constants:
         new = 'request.message.named("Route")'
     if up is None:
         return Code(f"request.came_by_our_route or {new}", BOOL, OR)
@@ -412,7 +419,7 @@ def loose_route(scope: Scope, call: Call) -> Code:
 
 
 def next_hop(scope: Scope, call: Call) -> Code:
-    """`setdsturi("sip:10.0.0.1")`."""
+    """Translate `setdsturi("sip:10.0.0.1")` and `resetdsturi()`."""
     if call.name == "resetdsturi":
         forget_hop(scope)
         return TRUE
@@ -421,27 +428,27 @@ def next_hop(scope: Scope, call: Call) -> Code:
 
 
 def from_listener(scope: Scope, call: Call) -> Code:
-    """`force_send_socket(udp:10.0.0.1:5060)`."""
+    """Drop `force_send_socket()` with a note: the listener is chosen by the destination."""
     scope.remark(f"{text_of(call)}: sipherd picks the send socket by destination", COMFORT)
     return TRUE
 
 
 def is_armed(scope: Scope, call: Call) -> Code:
-    """`t_is_set("failure_route")`."""
+    """Evaluate `t_is_set("failure_route")` from the routes known to be armed."""
     name = first(scope, call).partition("_")[0]
     armed = scope.path.branches if name == "branch" else scope.path.failures
     return TRUE if armed - {""} and name != "onreply" else FALSE
 
 
 def append_branch(scope: Scope, call: Call) -> Code:
-    """`append_branch()` after a failure needs nothing; with a URI it is one more target."""
+    """Drop a bare `append_branch()`; report one with a URI as unsupported."""
     if not call.arguments:
         return TRUE
     return scope.missing(text_of(call), "add the branch to the targets passed to relay()", CALLS)
 
 
 def timeouts(scope: Scope, call: Call) -> Code:
-    """`t_set_fr(15000)`."""
+    """Drop `t_set_fr(15000)`, with a note that gives the equivalent `relay()` timeouts."""
     said = [
         f"{name}={int(text) / 1000:g}"
         for at, name in enumerate(("timeout", "silence"))
@@ -453,6 +460,6 @@ def timeouts(scope: Scope, call: Call) -> Code:
 
 
 def gateway_login(scope: Scope, call: Call) -> Code:
-    """`uac_auth()`: a gateway's username and password answer a challenge."""
+    """Drop `uac_auth()`, with a note to configure the gateway's username and password."""
     scope.remark("set the gateway's username and password in sipherd.toml", CALLS)
     return FALSE

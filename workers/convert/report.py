@@ -1,4 +1,4 @@
-"""convert.txt: what became of each line."""
+"""The conversion report, convert.txt, which gives a verdict for each script line."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ CARRIED, IDLE, DECIDE = "carried over", "nothing to do", "to decide"
 
 
 class Entry(NamedTuple):
-    """A verdict on some lines."""
+    """A verdict on source lines, with an explanation and a severity (`cost`)."""
 
     verdict: str
     text: str
@@ -23,7 +23,7 @@ class Entry(NamedTuple):
 
 
 class Account:
-    """Collects verdicts; of two on the same line the closer one counts, and a decision always."""
+    """Collects verdicts on line ranges; the narrowest wins, but open decisions always do."""
 
     def __init__(self, lines: list[Line]) -> None:
         self.lines = lines
@@ -31,21 +31,21 @@ class Account:
         self.covered: list[tuple[int, int, Entry]] = []
 
     def mark(self, first: int, last: int, verdict: str, text: str, cost: str = CALLS) -> None:
-        """Say what became of lines, by their index."""
+        """Record a verdict for the lines with indexes `first` to `last`."""
         self.marks.append((first, last, Entry(verdict, text, cost)))
 
     def cover(self, first: int, last: int, text: str, verdict: str = IDLE) -> None:
-        """This holds for these lines, whatever has been said of them."""
+        """Record a verdict for a line range that overrides all other verdicts on it."""
         self.covered.append((first, last, Entry(verdict, text)))
 
     def entries(self) -> list[list[Entry]]:
-        """The verdicts on each line: one, or all decisions."""
+        """Return the verdicts for each line: a single one, or all of its open decisions."""
         found: list[list[Entry]] = [[] for _ in self.lines]
         for first, last, entry in sorted(self.marks, key=lambda mark: mark[0] - mark[1]):
             for row in range(first, last + 1):
                 has_decision = found[row] and found[row][0].verdict == DECIDE
                 if entry.verdict == DECIDE:
-                    if row == first:  # one question, however long the statement
+                    if row == first:  # report a multi-line statement only once
                         found[row] = [*(found[row] if has_decision else []), entry]
                 elif not has_decision:
                     found[row] = [entry]
@@ -63,21 +63,21 @@ SAID: Final = {
 
 
 class Told(NamedTuple):
-    """One line of the source and what became of it."""
+    """A source line and its verdict in the conversion report."""
 
     line: Line
     entry: Entry
 
 
 def grouped(told: list[Told]) -> Iterator[tuple[Line, Line, Entry]]:
-    """Neighbours with the same verdict as one."""
+    """Yield (first, last, verdict) for each run of consecutive lines with the same verdict."""
     for (entry, _), rows in groupby(told, key=lambda each: (each.entry, each.line.file)):
         lines = [each.line for each in rows]
         yield lines[0], lines[-1], entry
 
 
 def sum_of(told: list[Told]) -> str:
-    """How many lines there are of each kind."""
+    """Return a summary with the number of lines per verdict."""
     counts = Counter(each.entry.verdict for each in told)
     parts = ", ".join(f"{counts[each]} {each}" for each in (CARRIED, IDLE, DECIDE))
     return f"{len(told)} lines: {parts}"
@@ -87,7 +87,7 @@ _SECRET: Final = re.compile(r"((?::[\w.-]+|//[\w.-]*):)[^@\s\"',)]+(?=@)")  # `/
 
 
 def written(told: list[Told], blank: int, remarks: list[str]) -> str:
-    """The whole report: decisions first, the dearest before the others."""
+    """Format the full report, with open decisions first in order of severity."""
     out = list(remarks)
     seen: set[tuple[Line, Entry]] = set()
     for cost in COSTS:

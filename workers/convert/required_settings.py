@@ -1,4 +1,4 @@
-"""What a policy needs of its configuration: each call that `sipherd check` would miss."""
+"""Adds the settings that the generated policy needs in order to pass `sipherd check`."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ def complete(made: Settings, policy: str, notes: Container[str] = ()) -> None:
 
 
 def _order(made: Settings) -> None:
-    """min_expires, default_expires and max_expires in this order, as sipherd wants them."""
+    """Adjust the registrar's expiry settings so that min <= default <= max."""
     given = {name: made.value("registrar", f"{name}_expires") for name in ("min", "default", "max")}
     least = 60 if given["min"] is None else int(str(given["min"]))
     most = max(int(str(given["max"] or 7200)), least)
@@ -59,7 +59,7 @@ def _order(made: Settings) -> None:
 
 
 def _advertise(made: Settings) -> None:
-    """`advertised_address` holds for every listener of its family that does not say it."""
+    """Apply `advertised_address` to each listener of its family that has none of its own."""
     for host in made.hosts:
         for kind in TRANSPORTS:
             listed = made.listed("listen", kind)
@@ -70,7 +70,7 @@ def _advertise(made: Settings) -> None:
 
 
 def _without_certificate(made: Settings) -> None:
-    """TLS waits until its certificate is there."""
+    """Comment out the TLS and WSS listeners if no certificate was found."""
     if made.value("tls", "certificate"):
         return
     made.found.pop("tls", None)
@@ -80,7 +80,10 @@ def _without_certificate(made: Settings) -> None:
 
 
 def _gateways(made: Settings, policy: str, rewrites_uri: bool) -> None:
-    """The sets that relay_to() names; only dr_gateways and ds_select_domain() change the URI."""
+    """Add the database gateway sets that the policy uses.
+
+    Only dr_gateways and ds_select_domain() rewrite the Request-URI; other sets get `keep_uri`.
+    """
     if "relay_to(" not in policy and "dispatcher:" not in policy:
         return
     tables = {"dispatcher:": "dispatcher", "load_balancer:": "load_balancer"}
@@ -108,13 +111,14 @@ def _gateways(made: Settings, policy: str, rewrites_uri: bool) -> None:
 
 
 def _listed(made: Settings, notes: Container[str]) -> None:
-    """The sets of dispatcher.list; priorities and weights count for their ways to choose alone."""
+    """Add the sets from dispatcher.list, with priorities or weights if the algorithm uses them."""
     probe = made.constants.get("probe dispatcher")
     for number, rows in made.listed_gateways.items():
         name = f"dispatcher-{number}"
         made.gateways[name] = {} if REWRITES_URI in notes else {"keep_uri": True}
         made.gateways[name] |= {"probe": int(probe)} if probe else {}
-        ranks = sorted({row.priority for row in rows}, reverse=True)  # their highest comes first
+        # in dispatcher.list the highest priority comes first
+        ranks = sorted({row.priority for row in rows}, reverse=True)
         for at, row in enumerate(rows, 1):
             member: dict[str, Value] = {"uri": row.uri}
             if row.flags & DISABLED or row.flags & (INACTIVE | PROBED) == INACTIVE:
@@ -128,14 +132,14 @@ def _listed(made: Settings, notes: Container[str]) -> None:
 
 
 def _beside_redis(made: Settings) -> None:
-    """Redis keeps registrations; what else is read needs SQL."""
+    """Add an SQLite database if only Redis is configured, which only stores registrations."""
     urls = made.listed("storage", "urls")
     if urls and all(each.startswith("redis") for each in urls):
         made.add("storage", "urls", "sqlite:///sipherd.db")
 
 
 def with_listeners(policy: str, made: Settings) -> str:
-    """The policy with our addresses, if it asks by which one a request came."""
+    """Add the LISTENERS constant to the policy if it refers to the receiving listener."""
     if "LISTENERS" not in policy:
         return policy
     rows = []

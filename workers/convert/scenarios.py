@@ -1,4 +1,4 @@
-"""What phones do to find out how a server decides: the same messages for both."""
+"""Call scenarios that are played identically to both servers to compare their routing."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ PORT: Final = 5060
 
 
 class Datagram(NamedTuple):
-    """What the server has sent, and to which address."""
+    """A datagram sent by the server under test, with its destination."""
 
     to: str
     port: int
@@ -35,24 +35,24 @@ class Datagram(NamedTuple):
 
 
 class Network(Protocol):
-    """Everybody but the server."""
+    """Interface to the simulated network around the server under test."""
 
     def send(self, source: str, data: bytes) -> None:
-        """Send to the server from an address."""
+        """Send a datagram to the server from the address `source`."""
 
     def received(self) -> list[Datagram]:
-        """What has come since, once nothing more comes."""
+        """Return the datagrams received from the server, after waiting until no more arrive."""
 
 
 class Told(NamedTuple):
-    """A step, and what was sent to whom because of it."""
+    """Result of one scenario step: the start lines sent, each with its recipient."""
 
     step: str
     lines: list[str]
 
 
 class Phones:
-    """Plays one step after another; `told` collects what comes of each."""
+    """Simulated user agents that play the scenario steps; `told` collects the results."""
 
     def __init__(self, network: Network, domain: str) -> None:
         self.network = network
@@ -63,7 +63,7 @@ class Phones:
     def request(
         self, method: str, uri: str, caller: str = ALICE, *lines: str, to: str = "", hops: int = 70
     ) -> Message:
-        """A request outside a call."""
+        """Build an out-of-dialog request from `caller`."""
         self.number += 1
         name = NAMES[caller]
         host = self.domain if caller != EVE else "example.net"
@@ -83,7 +83,7 @@ class Phones:
         return parse(("\r\n".join(head) + "\r\n\r\n").encode())
 
     def play(self, step: str, message: Message, caller: str = ALICE) -> list[Datagram]:
-        """Send a request, with the password if the server wants one; note what comes of it."""
+        """Send a request, retrying with credentials if challenged, and record the result."""
         self.network.send(caller, message.data)
         found = self.network.received()
         for each in found:
@@ -118,7 +118,9 @@ class Phones:
             self.network.send(caller, ack_for(request, answer))
 
     def note(self, step: str, found: list[Datagram]) -> None:
-        """Keep who got which first line; 100 and repetitions say nothing."""
+        """Record each recipient and start line of a step, ignoring 100 Trying and
+        retransmissions.
+        """
         lines = {
             f"{NAMES.get(each.to, f'{each.to}:{each.port}')} < {first_line(each.data)}"
             for each in found
@@ -126,7 +128,7 @@ class Phones:
         self.told.append(Told(step, sorted(line for line in lines if " 100 " not in line)))
 
     def answer(self, step: str, request: Message, status: str, callee: str = BOB) -> list[Datagram]:
-        """Whoever was called answers."""
+        """Send the callee's response to `request` and record the result."""
         lines = [f"SIP/2.0 {status}"]
         lines += [f"Via: {value.decode()}" for value in request.headers(VIA)]
         lines += [f"Record-Route: {value.decode()}" for value in request.headers(RECORD_ROUTE)]
@@ -140,7 +142,7 @@ class Phones:
         return found
 
     def within(self, step: str, method: str, up: Message) -> list[Datagram]:
-        """The caller sends a request in the call that the 200 `up` has set up."""
+        """Send the caller's in-dialog request in the dialog established by the 200 `up`."""
         self.number += 1
         routes = [value.decode() for value in up.values(RECORD_ROUTE)][::-1]
         number = up.cseq if method == "ACK" else self.number
@@ -162,7 +164,7 @@ class Phones:
         return found
 
     def cancel(self, step: str) -> None:
-        """The caller of the last INVITE hangs up while it rings."""
+        """Send a CANCEL for the last INVITE, and the callee's 200 for it."""
         self.network.send(ALICE, cancel_for(self.last))
         found = self.network.received()
         self.note(step, found)
@@ -177,7 +179,7 @@ def _text(message: Message, header: int) -> str:
 
 
 def first_line(data: bytes) -> str:
-    """Status or request line without the version; to a CANCEL each says 200 in its own words."""
+    """Return a start line without the SIP version, or only the code for a CANCEL's response."""
     message = parse(data)
     if not message.is_request and message.cseq_method == "CANCEL":
         return f"{message.status} to the CANCEL"
@@ -186,7 +188,7 @@ def first_line(data: bytes) -> str:
 
 
 def invites(found: list[Datagram]) -> Iterator[Message]:
-    """The INVITEs among what was sent."""
+    """Yield the INVITE requests among the datagrams."""
     for each in found:
         message = parse(each.data)
         if message.is_request and message.method == "INVITE":
@@ -194,7 +196,7 @@ def invites(found: list[Datagram]) -> Iterator[Message]:
 
 
 def scenes(phones: Phones, numbers: list[str], methods: list[str]) -> list[Told]:
-    """Registrations, calls, refusals, and what the script's own conditions ask for."""
+    """Play all scenarios: registrations, calls, rejections and the script's numbers and methods."""
     host = phones.domain
     make, play = phones.request, phones.play
     play("OPTIONS to the server", make("OPTIONS", f"sip:{host}"))
@@ -213,7 +215,7 @@ def scenes(phones: Phones, numbers: list[str], methods: list[str]) -> list[Told]
     for number in numbers:
         play(f"INVITE to {number}", make("INVITE", f"sip:{number}@{host}"))
     for method in methods:
-        user = "alice" if method == "PUBLISH" else "bob"  # one speaks for oneself
+        user = "alice" if method == "PUBLISH" else "bob"  # a user publishes their own state
         play(method, make(method, f"sip:{user}@{host}", ALICE, "Event: presence"))
     last = make("REGISTER", f"sip:{host}", BOB, "Expires: 0", to=account)
     play("REGISTER with Expires 0", last, BOB)
@@ -225,7 +227,7 @@ def _calls(
     play: Callable[[str, Message], list[Datagram]],
     make: Callable[[str, str], Message],
 ) -> None:
-    """Answered, busy, cancelled."""
+    """Play an answered call, a busy call, a cancelled call and a MESSAGE."""
     uri = f"sip:bob@{phones.domain}"
     for invite in invites(play("first call", make("INVITE", uri))):
         phones.answer("180 to the first call", invite, "180 Ringing")

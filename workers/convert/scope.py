@@ -1,4 +1,4 @@
-"""What the translation of one place knows: the route, the request so far, the variables."""
+"""Translation state at one point of the script: current route, flow facts and variables."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ from workers.convert.tokens import TEXT as QUOTED
 from workers.convert.tokens import unquoted
 
 REQUEST, REPLY, FAILURE = "request", "reply", "failure"
-# Notes among the constants: what the whole script says somewhere.
+# Keys in `Scope.constants` for facts about the script as a whole.
 KEEPS_REGISTRATIONS = "mid_registrar counts registrations itself"
 ADDS_PATH = "mid_registrar adds a Path"
 CALLED_BY_PATH = "calls come by the Path that this script adds"
@@ -63,77 +63,78 @@ CHANGES_URI = "do_routing() puts the gateway into the Request-URI"
 CHANGES_SIDES = "the script changes From or To"
 DIALOG_FLAG = "the flag that begins a dialog, dlg_flag"
 KNOWS_ROUTE = "the script looks at the Route of new requests"
-EVERY_REPLY: Final = "onreply_route[]"  # nobody has to arm it
-ANSWERED = "answered"  # the kind of a route that a reply's route calls
+EVERY_REPLY: Final = "onreply_route[]"  # the default reply route, which needs no arming
+ANSWERED = "answered"  # route kind for a plain route called from a reply route
 
 
 class Entangled(Exception):
-    """A part of a condition needs a line before it, and must not always be asked."""
+    """Raised when a conditionally evaluated operand needs a statement emitted before it."""
 
 
 @dataclass(slots=True)
 class Known:
-    """What the last pass has found out about a route."""
+    """Results of translating a route, used by its callers and by the next pass."""
 
     nodes: Nodes = field(default_factory=list)
     leaves: set[str] = field(default_factory=lambda: {"exit", "return"})
-    entered: Path | None = None  # what it has been translated for
-    before: Path | None = None  # what has been found to come in since
+    entered: Path | None = None  # the entry facts it was translated with
+    before: Path | None = None  # the entry facts found since then
     after: Path | None = None
-    asked: str = ""  # BOOL or INT where a caller looks at what it returns
+    asked: str = ""  # BOOL or INT if a caller uses its return value
     is_short: bool = False
     is_of_use: bool = True
-    moves: bool = False  # it may give the request another Request-URI or next hop
+    moves: bool = False  # it may change the Request-URI or the next hop
     initial: dict[str, str] = field(default_factory=dict)
     parameters: dict[str, str] = field(default_factory=dict)
 
 
 @dataclass(slots=True)
 class Kept:
-    """A variable of the script: who writes and who reads it, and what it holds."""
+    """Usage of a script variable: the routes that read and write it, and its value types."""
 
     readers: set[str] = field(default_factory=set)
     writers: set[str] = field(default_factory=set)
     kinds: set[str] = field(default_factory=set)
-    may_be_none: bool = False  # somebody asks whether it has a value at all
-    lasts: bool = False  # a route may read what it has left there the last time
+    may_be_none: bool = False  # the script tests it for null
+    lasts: bool = False  # a route may read the value from its own previous run
 
 
 Fact = TypeVar("Fact")
 
 
 class Learned(dict[str, Fact]):
-    """What the last pass has found out, with what the route at hand has asked for."""
+    """Results of the previous pass; records which keys the current route depends on."""
 
     def __init__(self, found: dict[str, Fact]) -> None:
         super().__init__(found)
         self.asked: dict[str, Fact | None] = {}
 
     def get(self, key: str, default: Any = None) -> Any:
-        """A fact; whoever has asked has to look again when it changes."""
+        """Return the value for `key` and record the lookup as a dependency."""
         found = super().get(key)
         self.asked[key] = found
         return default if found is None else found
 
     def has_changed(self, asked: dict[str, Fact | None]) -> bool:
-        """Whether another answer would be given to what was asked for."""
+        """Return True if any recorded lookup would now give a different value."""
         return any(super(Learned, self).get(key) != found for key, found in asked.items())
 
 
 @dataclass(slots=True)
 class Function:
-    """The route that is being translated."""
+    """State of the route that is currently being translated into a function."""
 
     name: str
     context: str
     initial: dict[str, str] = field(default_factory=dict)
     parameters: dict[str, str] = field(default_factory=dict)
     assigned: set[str] = field(default_factory=set)
-    unplaced: Nodes | None = None  # what is done when no gateway is free
-    refusal: list[Statement] = field(default_factory=list)  # the same, if no relay knows of it
-    follows: bool = False  # the script goes on if relay_to() finds no gateway
+    unplaced: Nodes | None = None  # code to run if no gateway is free
+    # its source statements, until a relay uses them
+    refusal: list[Statement] = field(default_factory=list)
+    follows: bool = False  # the script continues if relay_to() finds no gateway
     inlined: list[str] = field(default_factory=list)
-    # What it tells the next pass.
+    # Results for the next pass.
     keeps: dict[str, Kept] = field(default_factory=dict)
     reaches: dict[str, None] = field(default_factory=dict)
     calls: dict[str, Path] = field(default_factory=dict)
@@ -142,7 +143,7 @@ class Function:
 
 @dataclass(slots=True)
 class Work:
-    """A translated route, and all that it has come of."""
+    """A translated route with the inputs it depended on, for reuse in the next pass."""
 
     function: Function
     known: Known
@@ -153,7 +154,7 @@ class Work:
 
 
 class Scope:
-    """One pass over all routes that are reached; the next one knows what this has found out."""
+    """State of one translation pass: emitted code, flow facts, variables and route results."""
 
     def __init__(
         self,
@@ -176,31 +177,35 @@ class Scope:
         self.keeping: dict[str, Kept] = {}
         self.works: dict[str, Work] = {}
         self.path = beginning()
-        self.returning = Path({})  # what is known where the route at hand has returned so far
+        self.returning = Path({})  # flow facts at the current route's returns so far
         self.function = Function("", REQUEST)
         self.nodes: Nodes = []
-        self.above: list[Statement] = []  # in this block
-        self.rest: list[Statement] = []  # and below
+        self.above: list[Statement] = []  # earlier statements of the current block
+        self.rest: list[Statement] = []  # later statements of the current block
         self.row = 0
         self.last_row = 0
         self.rc: Code | None = None
         self.tries: dict[str, set[int]] = last.tries if last else {}
-        self.unneeded: set[str] = set()  # what is read for its own sake, or for the log
+        # variables whose reads do not count: self-updates and logging
+        self.unneeded: set[str] = set()
         self.number: int = last.number + 1 if last else 0
         self.settled: dict[str, str] = last.settled_next if last else {}
         self.settled_next: dict[str, str] = dict(self.settled)
         self.twins: dict[tuple[str, str], str] = last.twins if last else {}
-        self.repeated: set[str] = last.repeated if last else set()  # routes that may run again
-        self.results: dict[str, Code] = {}  # what `$var(rc) = $rc` has kept
+        # routes that may run more than once
+        self.repeated: set[str] = last.repeated if last else set()
+        self.results: dict[str, Code] = {}  # return codes saved by `$var(rc) = $rc`
         self.leaking = last.leaks() if last else frozenset()
-        self.calling = ""  # the function whose arguments are looked at
-        self.conditional = 0  # within the second half of an `and`, where no line can go before
+        self.calling = ""  # the function whose arguments are being translated
+        # depth inside right operands of `and`/`or`, where no line can be emitted
+        self.conditional = 0
         self.constants: dict[str, str] = last.constants if last else {}
-        self.passwords: dict[int, str] = last.passwords if last else {}  # find_password, by line
+        # find_password source, by line
+        self.passwords: dict[int, str] = last.passwords if last else {}
         self.checks_identity: bool = last.checks_identity if last else False
 
     def leaks(self) -> frozenset[str]:
-        """The destinations that a function has chosen for its caller."""
+        """Return the destination variables that a called route sets for its caller."""
         found: set[str] = set()
         for key, known in self.found.items():
             if known.after is not None and key != "route[]":
@@ -213,68 +218,69 @@ class Scope:
         return frozenset(found)
 
     def _chosen_anew(self, key: str, after: Path) -> set[str]:
-        """The destinations that a function may have set when it returns."""
+        """Return the destination variables that a route may have set when it returns."""
         found = set(_SETS.findall(before_return(self.found[key].nodes)[0])) - {"on_failure"}
-        arms = self.works[key].function.keeps.get("on_failure", Kept()).kinds  # without a line
+        # arming a failure_route may emit no line
+        arms = self.works[key].function.keeps.get("on_failure", Kept()).kinds
         return found | (_chosen(after) & {"on_failure"} if arms else set())
 
-    # -- what the translator does ---------------------------------------------------------------
+    # -- implemented by the translator ----------------------------------------------------------
 
     @abstractmethod
     def block(self, statements: list[Statement]) -> Nodes:
-        """Statements one after another, as far as they are reached."""
+        """Translate a list of statements, up to the first unreachable one."""
 
     @abstractmethod
     def test(self, value: Expression) -> Code:
-        """A condition."""
+        """Translate an expression used as a condition."""
 
     @abstractmethod
     def value(self, value: Expression) -> Code:
-        """What an expression gives."""
+        """Translate an expression used as a value."""
 
     @abstractmethod
     def proven(self, value: Expression) -> Code | None:
-        """What a question for a password has returned, if it is one."""
+        """Translate an authentication call into its return code; None for other expressions."""
 
     def does_something(self, kind: str, name: str) -> bool:
-        """Whether an armed route does more than write to the log."""
+        """Return True if an armed route exists and does more than log."""
         if (kind, name) not in self.blocks:
             return False
         known = self.known.get(self.reach(kind, name))
         return known is None or known.is_of_use
 
     def is_kept(self, name: str) -> bool:
-        """Whether any line has given a variable a value."""
+        """Return True if any statement assigns the variable."""
         kept = self.kept.get(name) or self.function.keeps.get(name)
         return kept is not None and bool(kept.kinds)
 
     def is_never_written(self, name: str) -> bool:
-        """Whether a variable must come from a module, for no line gives it a value."""
+        """Return True if no statement assigns the variable, so that a module must provide it."""
         kept = self.kept.get(name)
         return self.number > 0 and kept is not None and not kept.kinds
 
     def is_read_here(self, name: str) -> bool:
-        """Whether this function reads a variable, or any does if all share it."""
+        """Return True if this route reads the variable, or any route does if it is shared."""
         kept = self.kept.get(name)
         readers = kept.readers if kept else set()
         return bool(readers) if self.is_shared(name) else self.function.name in readers
 
     @abstractmethod
     def read_entry(self, base: str, argument: str) -> Code:
-        """`$sht(name=>key)`."""
+        """Translate a read of the hash table entry `$sht(name=>key)`."""
 
     @abstractmethod
     def write_entry(self, argument: str, code: Code) -> None:
-        """`$sht(name=>key) = value`."""
+        """Translate the hash table assignment `$sht(name=>key) = value`."""
 
     def reach(self, kind: str, name: str) -> str:
-        """A route that is called or armed: it will be translated as well."""
+        """Mark a called or armed route for translation and return its key."""
         key = f"{kind}[{name}]"
         self.function.reaches.setdefault(key)
         return key
 
     def effect(self, code: Code) -> None:
-        """Have something done for its own sake."""
+        """Emit an expression as a statement if it has side effects."""
         text = code.text if code.level < NEGATED else code.text.removeprefix("not ")
         missing = re.fullmatch(r"missing\((.*)\)", text)
         if missing:
@@ -291,41 +297,43 @@ class Scope:
             self.nodes.append(Fork(test, [line], []))
 
     def line(self, text: str, note: str = "") -> None:
-        """One more line of the function."""
+        """Append a line to the current block; raise `Entangled` inside a conditional operand."""
         if self.conditional:
             raise Entangled
         self.nodes.append(Line(text, note))
 
     def assumed(self, path: Path, test: Expression, holds: bool) -> Path:
-        """Those requests for which a condition holds, as far as it says anything of them."""
+        """Return `path` narrowed to the requests for which `test` can evaluate to `holds`."""
         if self.function.context == REPLY and any(
             isinstance(each, Call) and each.name == "has_totag" for each in parts_of(test)
         ):
-            return path.copy()  # it asks for the To tag of the answer
+            return path.copy()  # here it tests the response's To tag
         return assumed(path, test, holds, self.defined)
 
     @abstractmethod
     def fork(self, test: Code, then: Nodes, other: Nodes) -> None:
-        """A condition."""
+        """Emit an `if` statement with the given branches."""
 
-    # -- what cannot be carried over --------------------------------------------------------------
+    # -- unsupported constructs -------------------------------------------------------------------
 
     def refusal(self, what: str) -> str:
-        """A statement that gives the caller a 500."""
+        """Return a `raise NotImplementedError` statement, which results in a 500 response."""
         return f"raise NotImplementedError({quoted(f'{self.places[self.row]} {what}')})"
 
     def missing(self, what: str, why: str, cost: str = CALLS) -> Code:
-        """In place of what sipherd does not have: it refuses, and the report names it."""
+        """Report an unsupported construct and return code that fails the request with 500."""
         short = what if len(what) < 58 else what[:54] + "..."
         self.account.mark(self.row, self.last_row, DECIDE, f"{short}: {why}", cost)
         return Code(f"missing({quoted(f'{self.places[self.row]} {short}')})", ANY)
 
     def remark(self, text: str, cost: str) -> None:
-        """What differs and has to be looked at."""
+        """Add a report note on the current statement about a difference that needs a decision."""
         self.account.mark(self.row, self.last_row, DECIDE, text, cost)
 
     def text_above(self, variable: str) -> str | None:
-        """The text that a line just above has put into a variable."""
+        """Return the string literal that the directly preceding assignments gave a variable, or
+        None.
+        """
         for each in reversed(self.above):
             if not isinstance(each, Assign):
                 return None
@@ -338,18 +346,20 @@ class Scope:
     # -- variables --------------------------------------------------------------------------------
 
     def keep(self, name: str) -> Kept:
-        """What is known of a variable in this pass."""
+        """Return the current route's usage record for a variable, creating it if needed."""
         return self.function.keeps.setdefault(name, Kept())
 
     def is_read(self, name: str) -> bool:
-        """Whether anybody reads a variable, as far as the last pass could see."""
+        """Return True if any route read the variable in the previous pass, or if that is
+        unknown.
+        """
         kept = self.kept.get(name)
         return not self.kept or (kept is not None and bool(kept.readers))
 
     def is_shared(self, name: str) -> bool:
-        """Whether several functions or calls use it, so that it has to live in request.values."""
+        """Return True if a variable outlives one function call and must be in request.values."""
         if name == "user":
-            return False  # the credentials of the request say it everywhere
+            return False  # every function can get it from the request's credentials
         if name in DESTINATIONS:
             return name in self.leaking
         kept = self.kept.get(name)
@@ -358,34 +368,34 @@ class Scope:
         return len(kept.readers | kept.writers) > 1 or (kept.lasts and bool(kept.writers))
 
     def kind_of(self, name: str) -> str:
-        """What a variable holds: numbers, truths, or texts if it ever holds one."""
+        """Return a variable's value type, or `ANY` if it has several or may be null."""
         kept = self.kept.get(name)
         kinds = {BYTES if each == "text" else each for each in (kept.kinds if kept else ())}
         kinds -= {"none"}
         return kinds.pop() if len(kinds) == 1 and kept and not kept.may_be_none else ANY
 
     def has_value(self, name: str) -> bool:
-        """Whether a variable must have got a value before this place."""
+        """Return True if a variable has certainly been given a value before this point."""
         kinds = (self.kept.get(name) or self.keep(name)).kinds
         return name in self.function.assigned and "none" not in kinds
 
     def is_text(self, name: str) -> bool:
-        """Whether a variable ever holds a text."""
+        """Return True if a variable may hold a string."""
         kept = self.kept.get(name)
         return kept is None or bool(kept.kinds & {BYTES, TEXT})
 
     def is_number(self, name: str) -> bool:
-        """Whether a variable holds numbers alone."""
+        """Return True if a variable only ever holds integers."""
         kept = self.kept.get(name)
         return kept is not None and kept.kinds - {"none"} == {INT}
 
     def knows_null(self, name: str) -> bool:
-        """Whether somebody asks if a variable has a value at all."""
+        """Return True if the script tests the variable for null."""
         kept = self.kept.get(name)
         return kept is not None and kept.may_be_none
 
     def read(self, name: str, is_zero: bool = False) -> Code:
-        """The value of a variable; until it gets one it is nothing, or 0."""
+        """Return the code that reads a variable; unassigned it is empty, or 0 with `is_zero`."""
         if name not in self.unneeded:
             self.keep(name).readers.add(self.function.name)
         if name not in self.function.assigned and self.function.name in self.repeated:
@@ -405,7 +415,7 @@ class Scope:
         return Code(name, kind)
 
     def write(self, name: str, value: Code) -> None:
-        """Give a variable a value, if anybody reads it."""
+        """Emit an assignment to a variable, or only its side effects if it is never read."""
         kept = self.keep(name)
         kept.kinds.add("none" if value.text.startswith("missing(") else value.kind)
         if not self.is_read(name):
@@ -424,12 +434,12 @@ class Scope:
         self.line(f"{place} = {found[1] if found else value.text}")
 
     def entering(self) -> set[str]:
-        """What callers may have chosen already."""
+        """Return the destination variables that the current route's callers may have set."""
         known = self.known.get(self.function.name)
         return _chosen(known.before) if known and known.before else set()
 
     def given(self, name: str, value: Code) -> Code:
-        """A result that others may look at later."""
+        """Return code that evaluates `value` and also stores it in `name` if that is read later."""
         if not self.is_read(name):
             self.keep(name).kinds.add(value.kind)
             return value
@@ -447,12 +457,12 @@ class Scope:
 
 
 def _chosen(path: Path) -> set[str]:
-    """The destinations that may have been chosen on the way to a place."""
+    """Return the destination variables that may be set in a flow state."""
     return path.where | path.uris | ({"on_failure"} if path.failures - {""} else set())
 
 
 def _alternative(text: str) -> Code:
-    """One of the things that `or` joins."""
+    """Wrap the text of one `or` operand in a `Code` with the right precedence."""
     if len(split(text, (" and ",))) > 1:
         return Code(text, BOOL, AND)
     return Code(
@@ -460,10 +470,10 @@ def _alternative(text: str) -> Code:
     )
 
 
-HEADERS: Final = "reply_headers"  # what append_to_reply() has said
-# Where a request goes: functions hand these on to those that they call.
+HEADERS: Final = "reply_headers"  # variable that collects append_to_reply() headers
+# Destination variables, which functions pass as arguments to the functions they call.
 DESTINATIONS: Final = ("targets", "next_hop", "gateways", "on_failure")
-# Where lookup() has found nobody, and the script goes on: to the Request-URI.
+# Destination after a failed lookup() if the script continues: the Request-URI.
 MISSED: Final = "missed"
 _SETS: Final = re.compile(rf'\b({"|".join(DESTINATIONS)})(?:"\])? :?= (?!request\.values\.pop)')
 CHOICES: Final = frozenset(
@@ -483,7 +493,7 @@ OUTSIDE: Final = frozenset(
 
 
 def names_of(blocks: Mapping[tuple[str, str], Block]) -> dict[tuple[str, str], str]:
-    """Each route's name as Python has names; none twice."""
+    """Return a unique Python function name for each route."""
     found: dict[tuple[str, str], str] = {}
     for kind, route in sorted(blocks, key=lambda each: each[0] != "route"):
         name = re.sub(r"\W+", "_", route).strip("_").lower()
@@ -500,7 +510,7 @@ def names_of(blocks: Mapping[tuple[str, str], Block]) -> dict[tuple[str, str], s
     return found
 
 
-# What a policy uses itself: neither a route nor a variable is called so.
+# Names that the generated policy uses itself, so no route or variable may have them.
 TAKEN: Final = frozenset(
     words(
         "request reply outcome way targets next_hop gateways on_failure on_reply on_request"

@@ -1,4 +1,4 @@
-"""sipherd.toml: listeners, parameters of modules, lists of gateways."""
+"""Generates sipherd.toml from a script's listeners, module parameters and gateway lists."""
 
 from __future__ import annotations
 
@@ -37,14 +37,14 @@ _NEXT_LISTENER: Final = re.compile(rf"(?i)(?<!\sas)(?<!\sadvertise)(?<!\s)\s+[\"
 
 
 class Kept(NamedTuple):
-    """A value and what is said behind it."""
+    """A setting's value and the trailing comment written after it."""
 
     value: Value
     note: str
 
 
 class Listed(NamedTuple):
-    """A line of dispatcher.list."""
+    """One gateway entry from dispatcher.list."""
 
     uri: str
     flags: int
@@ -53,7 +53,7 @@ class Listed(NamedTuple):
 
 
 class Settings:
-    """Collects settings from a script's lines."""
+    """Converts a script's global settings into the sections of sipherd.toml."""
 
     def __init__(self, account: Account, lines: list[Line], defined: dict[str, str], folder: Path):
         self.account = account
@@ -67,15 +67,15 @@ class Settings:
         self.constants: dict[str, str] = {}
         self.setting = Setting("", [], 0, 0)
         self.hosts: list[str] = []
-        self.tables: dict[str, int] = {}  # how long their records live
-        self.names: dict[str, str] = {}  # of listeners
-        self.ports: dict[str, str] = {}  # of listeners that name none, by transport
-        self.waiting: dict[str, Value] = {}  # listeners for which there is no certificate yet
+        self.tables: dict[str, int] = {}  # entry lifetime in seconds, by table
+        self.names: dict[str, str] = {}  # listener names, by address
+        self.ports: dict[str, str] = {}  # default port, by transport
+        self.waiting: dict[str, Value] = {}  # listeners that need a TLS certificate first
 
     # -- reading ------------------------------------------------------------------------------
 
     def read(self, settings: list[Setting]) -> None:
-        """What each line outside the route blocks becomes."""
+        """Convert each line outside the route blocks and record its verdict."""
         for each in settings:
             name = ".".join(each.values[:2]) if each.name == "modparam" else each.name
             if found := re.fullmatch(r"port|proto_\w+\.(\w+)_port|(tls)_port_no", name):
@@ -94,7 +94,7 @@ class Settings:
                 self._one(each.name, self.resolved(each.values[0] if each.values else ""))
 
     def resolved(self, value: str) -> str:
-        """A value with the script's definitions put in."""
+        """Return a value with the script's defined names substituted and quotes removed."""
         value = value.strip()
         if value in self.defined:
             value = self.defined[value].strip()
@@ -118,7 +118,9 @@ class Settings:
             _MAKERS[word.how](self, word, name, value)
 
     def _custom(self, setting: Setting) -> None:
-        """`pstn.gw_ip = "10.0.0.1" desc "..."`: a constant of the policy."""
+        """Convert a custom parameter, `pstn.gw_ip = "10.0.0.1" desc "..."`, into a policy
+        constant.
+        """
         value = re.split(r"\s+desc(?:r|ription)?\s", setting.values[0])[0]
         found = re.match(r"[\"']?([^\"']*)[\"']?", self.resolved(value))
         name = setting.name.replace(".", "_").upper()
@@ -126,39 +128,39 @@ class Settings:
         self.mark(CARRIED, f"routing.py, {name}")
 
     def mark(self, verdict: str, text: str, cost: str = CALLS) -> None:
-        """Say what became of the line at hand."""
+        """Record a report verdict for the setting that is being converted."""
         self.account.mark(self.setting.first, self.setting.last, verdict, text, cost)
 
     def put(self, word: Word | str, value: Value, note: str = "") -> None:
-        """Set `[section] key`."""
+        """Set the sipherd setting that `word` names as `[section] key`."""
         text = word if isinstance(word, str) else word.ours
         found = re.match(r"\[(\w+)\] (\w+)", text)
         assert found is not None
         self.found.setdefault(found[1], {})[found[2]] = Kept(value, note)
 
     def value(self, section: str, key: str) -> Value | None:
-        """What has been set so far."""
+        """Return the current value of a setting, or None if it is not set."""
         kept = self.found.get(section, {}).get(key)
         return None if kept is None else kept.value
 
     def listed(self, section: str, key: str) -> list[str]:
-        """The same, where it is a list."""
+        """Return the current value of a list setting, or [] if it is not set."""
         value = self.value(section, key)
         return value if isinstance(value, list) else []
 
     def add(self, section: str, key: str, value: str, note: str = "") -> None:
-        """One more of a list."""
+        """Append a value to a list setting, unless it is already there."""
         kept = self.found.setdefault(section, {}).setdefault(key, Kept([], note))
         if isinstance(kept.value, list) and value not in kept.value:
             kept.value.append(value)
 
     def file(self, name: str) -> Path | None:
-        """A file where the script says, seen from its folder, or else beside it."""
+        """Find a file that the script names, at its path or next to the script; None if missing."""
         places = self.folder / name, self.folder / Path(name).name
         return next((each.absolute() for each in places if os.path.isfile(each)), None)
 
     def port(self, kind: str) -> str:
-        """The port of a listener that names none."""
+        """Return the default port for listeners of a transport."""
         usual = "5061" if kind == "tls" else self.ports.get("", "5060")
         port = self.ports.get(kind, usual)
         return port if port.isdigit() else "5060"
@@ -166,7 +168,7 @@ class Settings:
     # -- writing ------------------------------------------------------------------------------
 
     def text(self, title: str) -> str:
-        """The whole file."""
+        """Return the complete text of sipherd.toml."""
         out = [f"# {title}"]
         for section in SECTIONS:
             keys = self.found.get(section)
@@ -192,7 +194,7 @@ class Settings:
 
 
 def toml_of(settings: dict[str, Any]) -> str:
-    """A configuration as a file; dotted keys say which table a value belongs to."""
+    """Format a nested settings dict as TOML with dotted keys."""
     return "\n".join(_dotted("", settings)) + "\n"
 
 
@@ -210,7 +212,7 @@ def _toml(value: Value) -> str:
     return json.dumps(value, ensure_ascii=False)
 
 
-# -- what becomes of a value ----------------------------------------------------------------------
+# -- converters for individual settings -----------------------------------------------------------
 
 
 def _number(value: str) -> int | None:
@@ -219,7 +221,7 @@ def _number(value: str) -> int | None:
 
 
 def _bounded(word: Word, number: float) -> float:
-    """The nearest number that our setting takes."""
+    """Clamp a number to the range that the sipherd setting allows."""
     section, key = word.ours[1:].split("] ")
     model: Any = Config.model_fields[section].annotation
     for note in model.model_fields[key].metadata:
@@ -233,7 +235,7 @@ def _listeners(made: Settings, word: Word, name: str, value: str) -> None:
 
 
 def _listener(made: Settings, word: Word, name: str, value: str) -> None:
-    """`udp:10.0.0.5:5060 as 203.0.113.5`."""
+    """Convert one listener, such as `udp:10.0.0.5:5060 as 203.0.113.5`."""
     found = re.match(r"(?:(\w+):+)?(\[[^\]]+\]|[^:\s\"']*)(?::(\w+))?", value)
     assert found is not None
     kind, host, port = (found[1] or "udp").lower(), found[2], found[3] or ""
@@ -282,7 +284,7 @@ def _domain(made: Settings, word: Word, name: str, value: str) -> None:
 
 
 def _port(made: Settings, word: Word, name: str, value: str) -> None:
-    """Listeners have taken it already."""
+    """Ignore a port setting, which `Settings.read` has already applied to the listeners."""
 
 
 def _workers(made: Settings, word: Word, name: str, value: str) -> None:
@@ -301,8 +303,8 @@ def _advertised(made: Settings, word: Word, name: str, value: str) -> None:
 
 
 def _database(made: Settings, word: Word, name: str, value: str) -> None:
-    """An address of a database, which nobody shows."""
-    url = re.sub(r"^\s*(?:\w+=>|\d+\s+)", "", value).strip()  # which of several it is
+    """Convert a database URL into `[storage] urls`, keeping its password out of the report."""
+    url = re.sub(r"^\s*(?:\w+=>|\d+\s+)", "", value).strip()  # strip the connection name or number
     scheme, _, path = url.partition("://")
     if path and scheme not in DATABASES:
         made.mark(DECIDE, f"{name}: {scheme} databases are not supported", CALLS)
@@ -312,7 +314,8 @@ def _database(made: Settings, word: Word, name: str, value: str) -> None:
     if not place:
         made.mark(DECIDE, f"{name}: invalid host: set the database in [storage] urls", CALLS)
         return
-    is_redis = scheme.startswith("redis")  # which keeps registrations, beside a database
+    # Redis stores registrations in addition to an SQL database
+    is_redis = scheme.startswith("redis")
     listed = [
         each for each in made.listed("storage", "urls") if each.startswith("redis") == is_redis
     ]
@@ -323,7 +326,7 @@ def _database(made: Settings, word: Word, name: str, value: str) -> None:
         made.mark(DECIDE, text, CALLS)
 
 
-DATABASES: Final = {  # with their usual ports
+DATABASES: Final = {  # URL schemes and their default ports
     **dict.fromkeys(("mysql", "mariadb"), 3306),
     **dict.fromkeys(("postgres", "postgresql"), 5432),
     **dict.fromkeys(("redis", "rediss"), 6379),
@@ -332,9 +335,9 @@ DATABASES: Final = {  # with their usual ports
 
 
 def _place_of(url: str) -> str:
-    """Host, unusual port and name of a database; empty if there are none."""
+    """Return a database URL's host, non-default port and name, or "" if it has none."""
     try:
-        parts = urlsplit(LOGIN.sub("://", url, count=1))  # a password may have / ? # in it
+        parts = urlsplit(LOGIN.sub("://", url, count=1))  # the password may contain / ? #
         host, port = parts.hostname or "", parts.port
     except ValueError:
         return ""
@@ -394,7 +397,7 @@ def _dialog_mode(made: Settings, word: Word, name: str, value: str) -> None:
 
 
 def _profiles(made: Settings, word: Word, name: str, value: str) -> None:
-    """Those of several lines add up; each is of the kind that is said last."""
+    """Add dialog profiles; a profile declared both with and without values keeps the last kind."""
     key = word.ours.partition(" ")[2]
     others = made.listed("dialog", "profiles_no_value" if key == "profiles" else "profiles")
     names = [re.sub(r"/\w+$", "", each.strip()) for each in re.split("[;,]", value)]
@@ -420,7 +423,7 @@ def _rtpproxy(made: Settings, word: Word, name: str, value: str) -> None:
 
 
 def _gateway_list(made: Settings, word: Word, name: str, value: str) -> None:
-    """dispatcher.list: `1 sip:10.0.0.1:5060 flags priority attrs`."""
+    """Read the gateways from dispatcher.list: `1 sip:10.0.0.1:5060 flags priority attrs`."""
     path = made.file(value)
     if path is None:
         why = "was not found: put it next to the script and convert again"
@@ -442,13 +445,13 @@ def _gateway_list(made: Settings, word: Word, name: str, value: str) -> None:
 
 
 def _registrant(made: Settings, word: Word, name: str, value: str) -> None:
-    """Accounts at carriers, where the server registers."""
+    """Configure outbound registrations with carriers from the `registrant` table."""
     made.gateways["registrant"] = {"table": "registrant"}
     _database(made, word, name, value)
 
 
 def _table_name(made: Settings, word: Word, name: str, value: str) -> None:
-    """sipherd knows tables by their usual names."""
+    """Report a non-default table name, because sipherd only reads the standard names."""
     if value != word.ours.rpartition(" ")[2]:
         text = f"{name}: sipherd reads {word.ours}, not {value}: create a view with that name"
         made.mark(DECIDE, text, CALLS)
@@ -476,7 +479,7 @@ def _records(made: Settings, word: Word, name: str, value: str) -> None:
 
 
 def _record_fields(made: Settings, word: Word, name: str, value: str) -> None:
-    """Records have who called whom from where; what else the script notes is named here."""
+    """Add the dialog variables of an extra accounting field list to `cdr_variables`."""
     for each in re.findall(r"\$dlg_var\((\w+)\)", value):
         made.add("dialog", "cdr_variables", each, name.replace(".", " "))
 
@@ -498,7 +501,7 @@ def _certificate(made: Settings, word: Word, name: str, value: str) -> None:
 
 
 def _tls_file(made: Settings, word: Word, name: str, value: str) -> None:
-    """Kamailio's tls.cfg: what it says for servers, the default before the others."""
+    """Read the server certificate and key from Kamailio's tls.cfg, preferring the default."""
     path = made.file(value)
     if path is None:
         why = "was not found: set the certificate in [tls]"
@@ -516,7 +519,7 @@ def _tls_file(made: Settings, word: Word, name: str, value: str) -> None:
 
 
 def _tables(made: Settings, word: Word, name: str, value: str) -> None:
-    """`abroad=>size=8;autoexpire=300;dbtable=x`: settings of a table, if the policy uses it."""
+    """Convert an htable definition such as `abroad=>size=8;autoexpire=300;dbtable=x`."""
     table, _, rest = value.partition("=>")
     found = re.search(r"autoexpire=(\d+)", rest)
     made.tables[re.sub(r"\W+", "_", table.strip())] = int(found[1]) if found else 0

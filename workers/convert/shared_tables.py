@@ -1,4 +1,4 @@
-"""`$sht(name=>key)` and `cache_store`: the tables that all workers share."""
+"""Translates `$sht(name=>key)` and `cache_store` into tables shared by all workers."""
 
 from __future__ import annotations
 
@@ -27,12 +27,12 @@ from workers.convert.mappings import CALLS, words
 from workers.convert.scope import Scope
 from workers.convert.variables import text_with_variables
 
-# These hold whom nobody wants to hear: [flood] drops what they send before the policy sees it.
+# Tables of banned sources. They become [flood] bans, which drop traffic before the policy sees it.
 BANS = frozenset(words("ipban dlgban banned"))
 
 
 def _table(scope: Scope, text: str) -> tuple[str, str]:
-    """The table and the key of `name=>key`, as code."""
+    """Return the code for the table and the key in `name=>key`."""
     name, _, key = text.partition("=>")
     code = as_text_argument(as_bytes(text_with_variables(scope, key.strip().strip("\"'"))))
     plain = re.sub(r"\W+", "_", name.strip().strip("\"'"))
@@ -40,18 +40,18 @@ def _table(scope: Scope, text: str) -> tuple[str, str]:
 
 
 def _is_ban(scope: Scope, name: str) -> bool:
-    """Whether a table only says whom nobody wants to hear; one that counts is a table here too."""
+    """Return True if a table is only a ban list; one whose values are used stays a table."""
     return name in BANS and f"counts {name}" not in scope.constants
 
 
 def counting(text: str) -> list[str]:
-    """The tables of which a script wants to know more than whether a key is there."""
+    """Return the tables whose values the script uses, beyond testing whether a key exists."""
     entry = r"\$sht\(\s*(\w+)\s*=>(?:[^()]|\([^()]*\))*\)"
     return re.findall(entry + r"\s*(?!\s|:?=[^=]|[!=]=\s*\$null)", text, re.IGNORECASE)
 
 
 def read_entry(scope: Scope, base: str, argument: str) -> Code:
-    """`$sht(name=>key)`, `$shtinc(name=>key)`."""
+    """Translate a read of `$sht(name=>key)`, `$shtinc(...)` or `$shtdec(...)`."""
     name, arrow, _ = argument.partition("=>")
     name = name.strip()
     if not arrow:
@@ -75,7 +75,7 @@ def read_entry(scope: Scope, base: str, argument: str) -> Code:
 
 
 def write_entry(scope: Scope, argument: str, code: Code) -> None:
-    """`$sht(name=>key) = value`; adding to what is there is one step."""
+    """Translate `$sht(name=>key) = value`; adding to the old value becomes one increment."""
     name = argument.partition("=>")[0].strip()
     table, key = _table(scope, argument)
     if _is_ban(scope, name):
@@ -95,7 +95,7 @@ def write_entry(scope: Scope, argument: str, code: Code) -> None:
 
 
 def remove_entry(scope: Scope, call: Call) -> Code:
-    """`sht_rm("name", "key")`."""
+    """Translate `sht_rm("name", "key")` into the removal of a table entry."""
     text = "=>".join(first(scope, call, at) for at in range(len(call.arguments)))
     table, key = _table(scope, text)
     scope.line(f"{table}.remove({key})")
@@ -103,7 +103,7 @@ def remove_entry(scope: Scope, call: Call) -> Code:
 
 
 def cache(scope: Scope, call: Call) -> Code:
-    """`cache_store("local", "key", "value", 60)` and its like."""
+    """Translate `cache_store("local", "key", "value", 60)` and the other cache functions."""
     engine = first(scope, call)
     if not engine.startswith("local"):
         return scope.missing(

@@ -1,8 +1,9 @@
-"""Plays the scenes to one server after the other, in a network where every address is here.
+"""Plays the comparison scenarios to each server in turn, in an isolated network namespace.
 
-    unshare --map-root-user --net python -m workers.convert.stage PLAN.json
+`unshare --map-root-user --net python -m workers.convert.stage PLAN.json`
 
-Nothing that a server sends can leave it: no carrier hears of the calls, no database is written.
+Every address is local there and no packet can leave, so no carrier is called and no real database
+is written.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ from proxy.errors import BadMessage
 from proxy.sip.message import parse
 from workers.convert.scenarios import EVE, NAMES, PORT, Datagram, Phones, Told, scenes
 
-QUIET_S: Final = 0.35  # nothing more comes after this
+QUIET_S: Final = 0.35  # silence after which no more messages are expected
 LONGEST_S: Final = 3.0
 START_S: Final = 20.0
 END_S: Final = 10.0
@@ -31,7 +32,7 @@ BUFFER: Final = 65_535
 
 
 class World:
-    """Phones, gateways and whoever else has an address in the script."""
+    """UDP sockets for the simulated phones, gateways and other addresses in the script."""
 
     def __init__(self, server: tuple[str, int], places: list[tuple[str, int]]) -> None:
         self.server = server
@@ -43,11 +44,13 @@ class World:
         self.seen: set[bytes] = set()
 
     def send(self, source: str, data: bytes) -> None:
-        """Send to the server from a phone."""
+        """Send a datagram to the server from the phone at `source`."""
         self.sockets[source, PORT].sendto(data, self.server)
 
     def received(self) -> list[Datagram]:
-        """What the server has sent since, without repetitions."""
+        """Return the SIP messages sent by the server since the last call, without
+        retransmissions.
+        """
         found: list[Datagram] = []
         last = time.monotonic() + QUIET_S + LONGEST_S
         while time.monotonic() < last:
@@ -65,13 +68,13 @@ class World:
         return found
 
     def close(self) -> None:
-        """Let the ports go."""
+        """Close all sockets."""
         for each in self.sockets.values():
             each.close()
 
 
 def is_message(data: bytes) -> bool:
-    """Whether this is SIP, and no keep-alive."""
+    """Return True if a datagram is a SIP message rather than a keepalive."""
     try:
         parse(data)
     except BadMessage:
@@ -80,7 +83,9 @@ def is_message(data: bytes) -> bool:
 
 
 def play(plan: dict[str, Any], command: list[str], log: Path) -> list[Told] | str:
-    """Start a server, play the scenes, end it; a sentence if it does not start."""
+    """Start a server, play the scenarios and stop it; return an error message if it fails to
+    start.
+    """
     server = (plan["host"], plan["port"])
     world = World(server, [(host, port) for host, port in plan["places"]])
     with log.open("wb") as out:
@@ -99,13 +104,13 @@ def play(plan: dict[str, Any], command: list[str], log: Path) -> list[Told] | st
         except subprocess.TimeoutExpired:
             process.kill()
             process.wait()
-        with suppress(ProcessLookupError):  # children that a frozen server leaves
+        with suppress(ProcessLookupError):  # children left behind by a hung server
             os.killpg(process.pid, signal.SIGKILL)
         world.close()
 
 
 def _is_up(world: World, domain: str, process: subprocess.Popen[bytes]) -> bool:
-    """Whether it answers anything: until it listens, the system refuses what is sent there."""
+    """Wait for the server to respond to OPTIONS; return False if its process has exited."""
     hello = Phones(world, domain)
     deadline = time.monotonic() + START_S
     while time.monotonic() < deadline and process.poll() is None:
@@ -122,7 +127,7 @@ def _last_words(log: Path) -> str:
 
 
 def main() -> None:
-    """Read the plan, play it twice, write what was told."""
+    """Read the test plan, play it against both servers and write the results to told.json."""
     file = Path(sys.argv[1])
     plan = json.loads(file.read_text())
     for command in ("link set lo up", "route add local 0.0.0.0/0 dev lo"):

@@ -1,4 +1,4 @@
-"""A switch as the conditions that it stands for."""
+"""Rewrites a `switch` statement as a chain of `if` statements."""
 
 from __future__ import annotations
 
@@ -8,9 +8,10 @@ from workers.convert.grammar import Binary, Expression, If, Jump, Statement, Swi
 
 
 def as_conditions(statement: Switch, value: Expression) -> list[Statement]:
-    """Its cases as a chain that asks for this value."""
+    """Return a switch's cases as an if/else chain that tests `value`."""
     cases = _whole_cases(statement)
-    chain = next((body for labels, body in cases if None in labels), [])  # wherever it stands
+    # the default case, wherever it is
+    chain = next((body for labels, body in cases if None in labels), [])
     for labels, body in reversed(cases):
         if None in labels:
             continue
@@ -28,7 +29,7 @@ def as_conditions(statement: Switch, value: Expression) -> list[Statement]:
 
 
 def _whole_cases(statement: Switch) -> list[tuple[list[Expression | None], list[Statement]]]:
-    """Cases with what they fall through to, and without `break`."""
+    """Return the cases with fall-through code appended and `break` removed."""
     made: list[tuple[list[Expression | None], list[Statement]]] = []
     following: list[Statement] = []
     for labels, body in reversed(statement.cases):
@@ -38,7 +39,7 @@ def _whole_cases(statement: Switch) -> list[tuple[list[Expression | None], list[
 
 
 def _unbroken(statements: list[Statement], following: list[Statement]) -> list[Statement]:
-    """These and what follows them; what a `break` within a condition skips goes into its ways."""
+    """Append `following` to a case body, restructuring it to remove each `break`."""
     for at, each in enumerate(statements):
         if isinstance(each, Jump):
             return statements[:at] if each.kind == "break" else statements
@@ -50,7 +51,7 @@ def _unbroken(statements: list[Statement], following: list[Statement]) -> list[S
 
 
 def _breaks(statement: Statement) -> bool:
-    """Whether it may leave the case in which it stands."""
+    """Return True if a statement may `break` out of its switch case."""
     if isinstance(statement, If):
         return any(map(_breaks, [*statement.then, *statement.other]))
     return isinstance(statement, Jump) and statement.kind == "break"

@@ -1,4 +1,4 @@
-"""Work by the clock: `timer_route[name, 60]`, and routes that rtimer calls."""
+"""Translates `timer_route[name, 60]` and rtimer routes into periodic tasks."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from workers.convert.translator import Translator
 
 
 class Timed(NamedTuple):
-    """A route and how often it runs; `settings` are the lines that say so."""
+    """A periodic route, its interval and the modparam lines that define it."""
 
     block: Block
     seconds: int
@@ -26,7 +26,7 @@ class Timed(NamedTuple):
 
 
 def timed(blocks: list[Block], settings: list[Setting]) -> Iterator[Timed]:
-    """All that a script has done by the clock."""
+    """Yield all routes that the script runs periodically."""
     for block in blocks:
         name, _, seconds = block.name.partition(",")
         if block.kind == "timer_route" and seconds.strip().isdigit():
@@ -41,7 +41,7 @@ def timed(blocks: list[Block], settings: list[Setting]) -> Iterator[Timed]:
 
 
 def _fields(setting: Setting) -> dict[str, str]:
-    """`name=ta;interval=60` as a table."""
+    """Parse a modparam value such as `name=ta;interval=60` into a dict."""
     text = setting.values[2].strip("\"'") if len(setting.values) > 2 else ""
     pairs = (each.partition("=") for each in text.split(";"))
     return {name.strip(): value.strip() for name, _, value in pairs if name.strip()}
@@ -55,7 +55,10 @@ def functions(
     main: Translator,
     account: Account,
 ) -> Iterator[str]:
-    """`@every(60)` for each route that needs no message; the others stay to be decided."""
+    """Yield an `@every(N)` function for each periodic route that needs no SIP message.
+
+    The other periodic routes remain open decisions in the report.
+    """
     others = [each for each in blocks if (each.kind, each.name) != ("route", "")]
     taken = {each for key, each in main.names.items() if "{}[{}]".format(*key) in main.found}
     for block, seconds, settings in found:
@@ -88,13 +91,13 @@ SERVERS: Final = frozenset(
 
 
 def _needs_no_message(body: str) -> bool:
-    """Whether a function uses nothing but what the server has without a request."""
+    """Return True if a function body only uses `Server` methods that need no request."""
     code = _TOLD.sub(lambda found: "" if found[1] else found[0], body)
     return all(found[1] in SERVERS for found in _USED.finditer(code))
 
 
 def for_server(text: str) -> str:
-    """The same lines with the server in the place of a request; nobody waits for an answer."""
+    """Rewrite a function body to use `server` instead of `request`, without `drop()` calls."""
     text = re.sub(r"request\.drop\(\)(?:\n *return\b)?", "return", text)
     text = re.sub(r"\n    return\n*$", "\n", text)
     return _TOLD.sub(lambda found: found[1] or "server", text)

@@ -1,4 +1,4 @@
-"""Cuts a script into words, texts, numbers and variables."""
+"""Tokenizer for OpenSIPS and Kamailio scripts."""
 
 from __future__ import annotations
 
@@ -12,22 +12,22 @@ TEXT, NUMBER, VARIABLE, ADDRESS, WORD, SIGN, END = (
     *("text", "number", "variable", "address"),
     *("word", "sign", "end"),
 )
-DEEPEST: Final = 8  # definitions within definitions
+DEEPEST: Final = 8  # maximum nesting depth of defined names
 
 
 class Token(NamedTuple):
-    """One token; `row` is its index among the lines, `start` where it begins in the whole text."""
+    """A script token; `row` is its line index and `start` its offset in the whole text."""
 
     kind: str
     text: str
     row: int
     last: int
     start: int
-    end: int  # what a name stands for begins and ends where the name does
+    end: int  # tokens expanded from a defined name keep the name's position
 
 
 class Comment(NamedTuple):
-    """A comment, and whether it stands on lines of its own."""
+    """A script comment; `alone` is True if no code precedes it on its line."""
 
     text: str
     row: int
@@ -36,7 +36,7 @@ class Comment(NamedTuple):
 
 
 class Unreadable(Exception):
-    """What the grammar does not know, and where."""
+    """Syntax error in the script, with the line index and a reason."""
 
     def __init__(self, row: int, why: str) -> None:
         super().__init__(why)
@@ -44,7 +44,7 @@ class Unreadable(Exception):
         self.why = why
 
 
-_BEGINS: Final = (  # no text goes on in such a line
+_BEGINS: Final = (  # a string cannot continue on a line that starts like this
     r"\s*(?:modparam|loadmodule|\w*route\b|if\b|xlog|exit|t_\w+\()"
 )
 _TOKEN: Final = re.compile(
@@ -73,7 +73,7 @@ _BEHIND: Final = re.compile(r"\.\w+\([^)\n]*\)|=>\w+(?:\[[^\]\n]*\])?")
 
 
 class Source:
-    """A script as one text, with its tokens and comments."""
+    """A preprocessed script as one text, with its tokens and comments."""
 
     def __init__(self, lines: list[Line], defined: Mapping[str, str]) -> None:
         self.lines = lines
@@ -86,7 +86,7 @@ class Source:
 
     def _tokens(self) -> Iterator[Token]:
         row = 0
-        begins = True  # nothing but blanks before, on this line
+        begins = True  # only whitespace so far on this line
         for kind, value, at in _cut(self.text):
             last = row + value.count("\n")
             if kind == "comment":
@@ -101,7 +101,7 @@ class Source:
             row = last
 
     def _expanded(self, token: Token, depth: int) -> Iterator[Token]:
-        """What a name stands for; one for a plain value keeps its name, which says more."""
+        """Expand a defined name into tokens; a single-token value keeps its more readable name."""
         parts = [each for each in _cut(self.defined[token.text].strip()) if each[0] != "blank"]
         if len(parts) < 2 or depth == DEEPEST:
             yield token
@@ -115,7 +115,7 @@ class Source:
 
 
 def _cut(text: str) -> Iterator[tuple[str, str, int]]:
-    """The kind of each piece of a text, the piece, and where it begins."""
+    """Yield (kind, text, offset) for each lexeme, including whitespace and comments."""
     at = 0
     while at < len(text):
         found = _TOKEN.match(text, at)
@@ -131,7 +131,7 @@ def _cut(text: str) -> Iterator[tuple[str, str, int]]:
 
 
 def _end_of_variable(text: str, at: int) -> int:
-    """Behind `$(avp(x)[1]{s.substr,0,2})`, `$hdr(X)`, `$rU`, `$xavp(a[0]=>b)`, `$?`."""
+    """Return the end offset of a variable such as `$hdr(X)` or `$(avp(x)[1]{s.substr,0,2})`."""
     end = at + 1
     if end < len(text) and text[end] == "(":
         return _balanced(text, end)
@@ -147,7 +147,7 @@ def _end_of_variable(text: str, at: int) -> int:
 
 
 def _balanced(text: str, at: int) -> int:
-    """Behind the bracket that closes the one at `at`; if none does, behind this one."""
+    """Return the offset after the bracket that closes the one at `at`, or `at + 1` if none does."""
     opener, closer, depth = text[at], _CLOSERS[text[at]], 0
     for i in range(at, min(len(text), at + 2_000)):
         if text[i] == opener:
@@ -160,13 +160,13 @@ def _balanced(text: str, at: int) -> int:
 
 
 def number_in(text: str) -> int:
-    """A number as both servers read it: 0x10 is 16, and 010 is 8."""
+    """Parse an integer as both servers do: 0x10 is 16, and 010 is 8."""
     is_octal = re.fullmatch("0[0-7]+", text)
     return int(text, 8) if is_octal else int(text, 16 if text.startswith("0x") else 10)
 
 
 def unquoted(text: str) -> str:
-    """What a quoted text says."""
+    """Remove a string literal's quotes and resolve its escape sequences."""
     if text[:1] in "\"'" and len(text) > 1:
         text = text[1:-1]
     return re.sub(r"\\([nrt\"'\\])", lambda found: _ESCAPES.get(found[1], found[1]), text)

@@ -1,4 +1,4 @@
-"""Route blocks into functions: what each statement becomes, by what is known where it stands."""
+"""Translates route blocks into functions, statement by statement, using the flow facts."""
 
 from __future__ import annotations
 
@@ -115,26 +115,27 @@ HANDLED: Final = {
     "onreply_route": REPLY,
     ANSWERED: REPLY,
 }
-FAILED: Final = (Code("-1", INT), UNFOUND)  # `$rc` of a call that fails, which else returns 1
+# `$rc` values of a failed call that returns 1 on success
+FAILED: Final = (Code("-1", INT), UNFOUND)
 
 
 class Breaks(NamedTuple):
-    """The ways by which `break` leaves a loop."""
+    """The flow states at each `break` out of a loop."""
 
-    depth: int  # how many routes are written out around it: in a deeper one, `break` ends that
+    depth: int  # inlining depth at the loop; in a deeper route, `break` ends that route
     paths: list[Path]
 
 
 class Translator(Scope):
-    """Makes a function of a route, as a tree of lines."""
+    """Translates a route block into the node tree of a Python function."""
 
-    loop: Breaks | None = None  # around the statement at hand: without one, `break` ends the route
-    choices: list[Choice]  # in the block at hand
+    loop: Breaks | None = None  # enclosing loop; without one, `break` ends the route
+    choices: list[Choice]  # gateway selections in the current block
 
     # -- routes -------------------------------------------------------------------------------
 
     def route(self, key: str, block: Block, before: Path | None) -> Known:
-        """One route as a tree of lines."""
+        """Translate one route with the entry facts `before` and return its summary."""
         context = HANDLED.get(key.partition("[")[0], REQUEST)
         self.path = before.copy() if before else beginning(acted=context != REQUEST)
         if context == FAILURE:
@@ -142,7 +143,7 @@ class Translator(Scope):
         self.function, self.results, self.choices = Function(key, context), {}, []
         if key in self.settled and not self.asked.get(key):
             return self._settled(key, block)
-        self.settled_next.pop(key, None)  # somebody has come to ask what it returns
+        self.settled_next.pop(key, None)  # a caller now uses its return value
         entered, marks = self.path.copy(), len(self.account.marks)
         self.rc = None
         self.account.mark(
@@ -194,14 +195,14 @@ class Translator(Scope):
         )
 
     def _moves(self) -> bool:
-        """Whether the route at hand, or one that it calls, says anew where the request goes."""
+        """Return True if the current route, or one it calls, changes the request's destination."""
         if any(self.function.keeps.get(each, Kept()).kinds for each in ("targets", "next_hop")):
             return True
         routes = (key for key in self.function.calls if key.startswith("route["))
         return any((self.known.get(key) or Known()).moves for key in routes)
 
     def _returning(self, key: str, body: list[Statement]) -> list[Statement]:
-        """A route without `return` gives what its last call does."""
+        """Make a route's final call its return value if a caller uses that value."""
         last = body[-1] if body and self.asked.get(key) else None
         if not isinstance(last, Action) or not isinstance(last.value, Call):
             return body
@@ -211,7 +212,7 @@ class Translator(Scope):
         return [*body[:-1], back]
 
     def _settled(self, key: str, block: Block) -> Known:
-        """A route of which it is known that it only anchors media, or comes to nothing."""
+        """Return the summary of a route already known to only anchor media or only log."""
         line = self.settled[key]
         self.account.mark(
             block.first,
@@ -231,7 +232,7 @@ class Translator(Scope):
         )
 
     def _is_idle(self, line: str) -> bool:
-        """Whether a line only writes to the log, or keeps what only this route reads."""
+        """Return True if a line only logs or sets a variable that only this route reads."""
         kept = re.match(r'(?:request\.values\["(\w+)"\]|(\w+)) = (.*)', line)
         if kept and kept[1] != "on_reply" and is_quiet(Code(kept[3])):
             readers = (self.kept.get(kept[1] or kept[2]) or Kept()).readers
@@ -239,7 +240,7 @@ class Translator(Scope):
         return is_log(line)
 
     def _silence(self, nodes: Nodes, acted: set[bool]) -> None:
-        """Where the script ends, whoever has got no answer gets none."""
+        """Append `request.drop()` on the paths where the script ends without a reply or relay."""
         if acted == {False}:
             nodes.append(Line("request.drop()"))
             return
@@ -251,7 +252,7 @@ class Translator(Scope):
     # -- statements ---------------------------------------------------------------------------
 
     def block(self, statements: list[Statement]) -> Nodes:
-        """Statements one after another, as far as they are reached."""
+        """Translate a list of statements, up to the first unreachable one."""
         outer, self.nodes, self.choices = (self.nodes, self.choices), [], []
         is_main = self.function.name == "route[]" and statements is self.blocks["route", ""].body
         unplaced = self.function.unplaced
@@ -265,13 +266,14 @@ class Translator(Scope):
             self.statement(statement)
         for choice in self.choices:
             remark_on_order(self, choice, not is_main and False in self.path.acted)
-        if "gateways" not in self.path.where | self.returning.where:  # its choices are over
+        # no gateway selection is pending
+        if "gateways" not in self.path.where | self.returning.where:
             self.function.unplaced = unplaced
         made, (self.nodes, self.choices) = self.nodes, outer
         return made
 
     def statement(self, statement: Statement) -> None:
-        """What one statement becomes; nothing of it is left where the core does the work."""
+        """Translate one statement; it emits nothing if the core already does its work."""
         before, rc, row = self.nodes[:], self.rc, (self.row, self.last_row)
         self.row, self.last_row, self.rc = statement.first, statement.last, None
         _STATEMENTS[type(statement)](self, statement, rc)  # type: ignore[operator]
@@ -282,7 +284,7 @@ class Translator(Scope):
                 else "the result is never used"
             )
             self.account.mark(statement.first, statement.last, IDLE, text)
-        elif statement.comments:  # the line may have taken the place of the one before
+        elif statement.comments:  # the new line may have replaced the previous one
             node = self.nodes[min(len(before), len(self.nodes) - 1)]
             node.comments = statement.comments + node.comments
         self.row, self.last_row = row
@@ -315,7 +317,7 @@ class Translator(Scope):
             self._end_unproven(value)
             return
         missed = self.rc or Code("-1", INT)
-        if missed not in FAILED:  # it says more than yes or no
+        if missed not in FAILED:  # the return code is more than success or failure
             self.effect(code)
         elif code in (TRUE, FALSE):
             self.rc = Code("1" if code == TRUE else "-1", INT)
@@ -325,7 +327,10 @@ class Translator(Scope):
             self.rc = Code("result" if is_route else f"(1 if result else {missed.text})", INT)
 
     def proven(self, value: Expression) -> Code | None:
-        """`$var(x) = www_authorize("", "subscriber")`: who goes on has proved who he is."""
+        """Translate an authentication call whose return code is used; None for other expressions.
+
+        The emitted code exits if authentication fails, so the return code is always 1.
+        """
         if not self._is_proof(value) or self.conditional:
             return None
         code = self.test(value)
@@ -340,11 +345,12 @@ class Translator(Scope):
         return word is not None and "authorize(" in word.ours
 
     def _end_unproven(self, value: Expression) -> None:
-        """Whoever has been asked for a password gets no further, though the script forgets it."""
+        """Exit after a digest challenge even if the script fails to do so."""
         if not isinstance(value, Call) or value.name not in CHALLENGES:
             return
         route = [self.function.name, *self.function.inlined][-1]
-        is_forgotten = route != "route[]" and not self.asked.get(route)  # what it returns
+        # its return value is ignored
+        is_forgotten = route != "route[]" and not self.asked.get(route)
         back = ("return", "break") if is_forgotten else ()
         jumps = [each for each in self.rest if isinstance(each, Jump)]
         if all(each.kind in back and not self._is_zero(each.value) for each in jumps):
@@ -397,10 +403,12 @@ class Translator(Scope):
         acts = may_act or not is_quiet(Code(re.sub(r"missing\(", "(", code.text)))
         is_anchored = doing == {ANCHOR} and all(always_says(way, ANCHOR) for way in (then, other))
         if is_anchored and not acts and goes_through([*then, *other]):
-            then, other, code = [Line(ANCHOR)], [], TRUE  # with whatever flags
+            # both branches anchor media, whatever their flags
+            then, other, code = [Line(ANCHOR)], [], TRUE
             self._forget(asked, read)
         if "missing(" in code.text and not may_act and only_logs([*then, *other]):
-            then = other = []  # what is only said in the log refuses nobody
+            # an unsupported test that only guards logging must not fail the request
+            then = other = []
         if code in (TRUE, FALSE):
             self.nodes += then if code == TRUE else other
         elif then or other:
@@ -409,34 +417,36 @@ class Translator(Scope):
                 made.acted = acted
         elif acts:
             self.effect(code)
-        else:  # nothing hangs on it
+        else:  # nothing depends on the condition
             self._forget(asked, read)
 
     def _join_results(self, after: Path, results: dict[str, Code]) -> None:
-        """Where another way meets the one at hand, what both know is known."""
+        """Keep only the saved return codes on which both branches of an `if` agree."""
         if after:
             known = self.results if self.path else results
             self.results = {name: each for name, each in results.items() if known.get(name) == each}
 
     def _never_taken(self, statement: If, code: Code, then: Nodes, other: Nodes) -> None:
-        """Say so of the way that a known condition leaves out."""
+        """Report the branch that a constant condition makes unreachable."""
         if code == FALSE and not then:
             self._folded(statement.then, "unreachable, or handled by the core")
         if code == TRUE and not other:
             self._folded(statement.other, "handled by the core")
 
     def _read_so_far(self) -> set[str]:
-        """The variables that this function has read."""
+        """Return the variables that the current route has read so far."""
         return {name for name, kept in self.function.keeps.items() if kept.readers}
 
     def _forget(self, asked: list[tuple[int, int, Entry]], read: set[str]) -> None:
-        """A condition is not needed: nor are its remarks, and what was read for it alone."""
+        """Undo the report notes and variable reads of a condition that has been removed."""
         self.account.marks = [each for each in self.account.marks if each not in asked]
         for name in self._read_so_far() - read:
             self.function.keeps[name].readers.clear()
 
     def _arms_by_default(self, statement: If) -> bool:
-        """`if (!t_is_set("failure_route")) t_on_failure("X");`: where nothing else is armed."""
+        """Translate `if (!t_is_set("failure_route")) t_on_failure("X");`; False if it is not
+        that.
+        """
         test = statement.test.value if isinstance(statement.test, Unary) else None
         if not isinstance(test, Call) or test.name != "t_is_set":
             return False
@@ -465,7 +475,7 @@ class Translator(Scope):
         return True
 
     def _guards_media(self, statement: If) -> bool:
-        """Whether a condition only decides whose media are anchored."""
+        """Return True if a condition only decides which calls use the media relay."""
         inside = [*statement.then, *statement.other]
         if isinstance(statement.test, Unary) and all(isinstance(each, Jump) for each in inside):
             inside = self.rest
@@ -478,7 +488,7 @@ class Translator(Scope):
             self.account.mark(statements[0].first, statements[-1].last, IDLE, why)
 
     def fork(self, test: Code, then: Nodes, other: Nodes) -> None:
-        """A condition; what it finds out is said on a line before it."""
+        """Emit an `if` statement, moving a walrus assignment in its test to a line before it."""
         found = re.fullmatch(r"(not )?\((\w+) := (.*)\)( is (?:not )?None)?", test.text)
         if found and closes(test.text, len(found[1] or "")) == found.end(3):
             self.line(f"{found[2]} = {found[3]}")
@@ -486,7 +496,7 @@ class Translator(Scope):
         self.nodes.append(Fork(test, then, other))
 
     def _results(self, test: Expression, code: Code) -> tuple[Code | None, Code | None]:
-        """What `$rc` is if a condition holds, and if not."""
+        """Return the values of `$rc` when a condition is true and when it is false."""
         asked = test.value if isinstance(test, Unary) and test.sign == "!" else test
         if self.rc is not None:
             then, other = narrowed(self.rc, code), narrowed(self.rc, opposite(code))
@@ -501,7 +511,7 @@ class Translator(Scope):
         return both_ways if asked is test else both_ways[::-1]
 
     def _way(self, code: Code, holds: bool, statements: list[Statement]) -> Nodes:
-        """What is done if a condition holds, or not; whom authorize() refuses gets no further."""
+        """Translate one branch of an `if`; the branch for a failed authorize() always exits."""
         refused = re.search(r"authorize\([^)]*\)\)? is (not )?None", code.text)
         if not (refused and (refused[1] is None) == holds and " or " not in code.text):
             return neat(self.block(statements))
@@ -514,13 +524,13 @@ class Translator(Scope):
         return nodes
 
     def _go_on_unfound(self, value: Expression, before: Path) -> None:
-        """`lookup("location");`, whose result nobody looks at."""
+        """Update the flow facts for a `lookup()` whose result is ignored and may be a failure."""
         found = self.path.copy()
         self.unfound_if(value, False, before)
         self.path = found.joined(self.path)
 
     def unfound_if(self, test: Expression, holds: bool, before: Path) -> None:
-        """Where lookup() finds nobody, the request still goes where it went before."""
+        """Restore the previous destination in the flow facts where `lookup()` has failed."""
         found = has_found(test, holds)
         if found and "targets" in self.path.where:
             self.path = self.path.going(["targets"])
@@ -530,14 +540,15 @@ class Translator(Scope):
         olds = {
             (fact.where or MISSED, fact.uri) for facts in before.facts.values() for fact in facts
         }
-        perhaps = self.path.copy() if found is None else Path({})  # `lookup() && x` has failed
+        # `lookup() && x` is false: the lookup may still have succeeded
+        perhaps = self.path.copy() if found is None else Path({})
         self.path.turn(
             lambda fact: [fact._replace(where=where, uri=uri) for where, uri in sorted(olds)]
         )
         self.path = self.path.joined(perhaps)
 
     def _split_before_waiting(self, statement: If) -> If | None:
-        """`if (a && f(x))` as two conditions, where f has to be asked on a line of its own."""
+        """Split `if (a && f(x))` into nested ifs if `f` is an external lookup; else return None."""
         test = statement.test
         if statement.other or not isinstance(test, Binary) or test.sign != "&&":
             return None
@@ -546,17 +557,19 @@ class Translator(Scope):
         inner = If(statement.first, statement.last, test.right, statement.then, [])
         return If(statement.first, statement.last, test.left, [inner], [])
 
-    # -- gateways: what asks for one and what follows belong together ---------------------------
+    # -- gateway selection and its failure handling ---------------------------------------------
 
     def _is_choice(self, test: Expression) -> bool:
-        """Whether a condition is whether there is a gateway."""
+        """Return True if a condition is a gateway selection, possibly negated."""
         inner = test.value if isinstance(test, Unary) and test.sign == "!" else test
         if not isinstance(inner, Call) or inner.name not in CHOICES:
             return False
         return self.function.context != REPLY and not has_tried_all(self, inner)
 
     def _choose(self, statement: If, rc: Code | None) -> None:
-        """`if (!ds_select_dst(...)) { refuse }`: relay_to() chooses, and tells afterwards."""
+        """Translate `if (!ds_select_dst(...)) {...}`, moving the failure branch after
+        relay_to().
+        """
         test, found, refused, below = statement.test, statement.then, statement.other, self.rest
         if isinstance(test, Unary):
             test, found, refused = test.value, refused, found
@@ -575,7 +588,8 @@ class Translator(Scope):
         function.assigned = set(assigned)
         placed = with_fallback(made, none_free)
         is_open = "gateways" in self.path.where
-        if is_open and "gateways" in after_none.where:  # others are chosen: below it goes on
+        # the failure branch selects other gateways and continues below
+        if is_open and "gateways" in after_none.where:
             path, self.path, function.unplaced = self.path, after_none.copy(), inner
             none_free = [*none_free, *from_relay(neat(self.block(below)))]
             self.path, function.unplaced, function.assigned = path, before, assigned
@@ -592,13 +606,13 @@ class Translator(Scope):
                 self._leave_to_relay(none_free, refused)
         elif refused or self.path:
             self._leave_to_relay(none_free, refused)
-        else:  # `if (ds_select_dst(...)) return;`: what stands below is for when none is free
+        else:  # `if (ds_select_dst(...)) return;`: the following code handles the failure
             self.path = start
             self._leave_to_relay(neat(self.block(below)), below)
             self.path = Path({})
 
     def _for_gateway(self, statements: list[Statement]) -> Nodes:
-        """The block for a free gateway; each relay in it keeps whether there was one."""
+        """Translate the branch for a successful selection; each relay in it saves its result."""
         function = self.function
         outer = function.unplaced, function.follows
         function.unplaced, function.follows = None, True
@@ -607,13 +621,13 @@ class Translator(Scope):
         return made
 
     def _leave_to_relay(self, none_free: Nodes, refused: list[Statement]) -> None:
-        """Whoever relays below says what is done if none is free, and can say only one thing."""
+        """Store the no-gateway code for the following relay, replacing any earlier such code."""
         if flat(self.function.unplaced or []) not in ("", flat(none_free)):
             self._unrefused()
         self.function.unplaced, self.function.refusal = none_free, refused
 
     def _unrefused(self) -> None:
-        """What is done when no gateway is free, where another route relays."""
+        """Report no-gateway code that is lost because the relay is in another route."""
         refusal = self.function.refusal
         if not refusal:
             return
@@ -629,7 +643,7 @@ class Translator(Scope):
 
     def _while(self, statement: While, rc: Code | None) -> None:
         outer, assigned, marks = self.loop, self.function.assigned, len(self.account.marks)
-        while True:  # each round begins with what those before it have done
+        while True:  # iterate until the flow facts at the loop head are stable
             before, self.results = self.path.copy(), {}
             del self.account.marks[marks:]
             self.function.assigned = set(assigned)
@@ -641,12 +655,12 @@ class Translator(Scope):
             if self.path == before:
                 break
         self.path, self.results = reduce(Path.joined, loop.paths, asked), {}
-        self.loop, self.function.assigned = outer, assigned  # there may be no round at all
+        self.loop, self.function.assigned = outer, assigned  # the body may not run at all
         if body or not is_quiet(code):
             self.nodes.append(Loop(code, body))
 
     def _asked_again(self, test: Expression) -> Code:
-        """The condition of a loop: a line before it would be run only once."""
+        """Translate a loop condition; it is unsupported if it needs a statement before it."""
         nodes = len(self.nodes)
         self.conditional += 1
         try:
@@ -663,14 +677,14 @@ class Translator(Scope):
         return self.missing(text_of(test), "evaluate this condition inside the loop")
 
     def _switch(self, statement: Switch, rc: Code | None) -> None:
-        """Cases as a chain of conditions."""
+        """Translate a `switch` into a chain of conditions."""
         value = statement.value
-        if has_call(value):  # which is called once, however many cases there are
+        if has_call(value):  # evaluate it only once for all cases
             value = Variable("$var(switched)")
             self.statement(Assign(statement.first, statement.first, value, "=", statement.value))
         named = parts(value.text) if isinstance(value, Variable) else None
         if named and named.base in OWN and (kept := self.results.get(name_in(self, named))):
-            value, rc = Variable("$rc"), kept  # `$var(rc) = $rc` before
+            value, rc = Variable("$rc"), kept  # saved earlier by `$var(rc) = $rc`
         for each in as_conditions(statement, value):
             self.rc = rc
             self.statement(each)
@@ -689,7 +703,8 @@ class Translator(Scope):
         given = statement.value
         is_asked = self.function.name in self.asked and not self.function.inlined
         if given and has_call(given) and not is_asked:
-            self._action(Action(statement.first, statement.last, given), None)  # for its own sake
+            # for its side effects
+            self._action(Action(statement.first, statement.last, given), None)
             if not self.path:
                 return
         if statement.kind in ("drop", "exit") or self._is_zero(given) or is_over:
@@ -704,7 +719,7 @@ class Translator(Scope):
         self.path = Path({})
 
     def _is_zero(self, value: Expression | None) -> bool:
-        """Whether a `return` ends the script: 0, however it is written."""
+        """Return True if a `return` value is the constant 0, which ends the script."""
         return value is not None and constant_in(self, value) == 0
 
     def _returned(self, value: Expression | None) -> str:
@@ -723,7 +738,7 @@ class Translator(Scope):
         return f"{as_int(code).within(ADDED)} > 0"
 
     def exit(self, drops: bool = False) -> None:
-        """The script ends; a caller whom nobody has answered gets nothing."""
+        """Translate `exit` or `drop`; a request without a reply or relay is dropped silently."""
         if self._is_for_a_branch():
             if drops:
                 self.effect(self.missing("drop", "single branches cannot be dropped", CALLS))
@@ -740,7 +755,7 @@ class Translator(Scope):
         self.path = Path({})
 
     def _is_for_a_branch(self) -> bool:
-        """Whether this stands in a branch_route: the relay follows, whatever ends here."""
+        """Return True inside a branch_route, where the relay continues even after an exit."""
         routes = [self.function.name, *self.function.inlined]
         return any(each.startswith("branch_route[") for each in routes)
 
@@ -752,19 +767,19 @@ class Translator(Scope):
     # -- expressions ----------------------------------------------------------------------------
 
     def test(self, value: Expression) -> Code:
-        """A condition."""
+        """Translate an expression used as a condition."""
         return condition(self, value)
 
     def value(self, value: Expression) -> Code:
-        """What an expression gives."""
+        """Translate an expression used as a value."""
         return value_of(self, value)
 
     def read_entry(self, base: str, argument: str) -> Code:
-        """`$sht(name=>key)`."""
+        """Translate a read of the hash table entry `$sht(name=>key)`."""
         return read_entry(self, base, argument)
 
     def write_entry(self, argument: str, code: Code) -> None:
-        """`$sht(name=>key) = value`."""
+        """Translate the hash table assignment `$sht(name=>key) = value`."""
         write_entry(self, argument, code)
 
 
@@ -783,19 +798,20 @@ ARMING: Final = {"t_on_failure": "failure", "t_on_branch": "branch", "t_on_reply
 
 
 def has_found(test: Expression, holds: bool) -> bool | None:
-    """Whether lookup() has found somebody if a condition holds, or not; None: who knows."""
+    """Return whether lookup() succeeded if `test` evaluates to `holds`; None if unknown."""
     if isinstance(test, Unary) and test.sign == "!":
         return has_found(test.value, not holds)
     if isinstance(test, Call) and test.name == "lookup":
         return holds
-    if isinstance(test, Binary) and test.sign == ("&&" if holds else "||"):  # both sides are so
+    # both operands have that value
+    if isinstance(test, Binary) and test.sign == ("&&" if holds else "||"):
         left, right = has_found(test.left, holds), has_found(test.right, holds)
         return left if right is None else right
     return None
 
 
 def _succeeds(test: Expression, holds: bool) -> bool:
-    """Whether a condition that holds, or not, surely ends in a call that has succeeded."""
+    """Return True if `test` evaluating to `holds` implies that its last call succeeded."""
     if isinstance(test, Unary) and test.sign == "!":
         return _succeeds(test.value, not holds)
     if isinstance(test, Binary) and test.sign == ("&&" if holds else "||"):
@@ -804,7 +820,7 @@ def _succeeds(test: Expression, holds: bool) -> bool:
 
 
 def from_relay(nodes: Nodes) -> Nodes:
-    """These without what a relay that found no gateway has let happen already."""
+    """Drop the nodes before the first relay or jump, which ran before the failed relay."""
     for at, node in enumerate(nodes):
         if isinstance(node, Leave) or re.search(r"relay|gateways", flat([node])):
             return nodes[at:]
@@ -814,14 +830,14 @@ def from_relay(nodes: Nodes) -> Nodes:
 def _rc_behind(
     statement: If, ends: tuple[Path, Path], results: tuple[Code | None, Code | None]
 ) -> Code | None:
-    """`$rc` behind an `if`: what its condition has left on all ways that go on; None: not known."""
+    """Return the value of `$rc` after an `if` if all continuing branches agree, else None."""
     ways = zip(ends, (statement.then, statement.other), results, strict=True)
     left = {None if statements else result for end, statements, result in ways if end}
     return left.pop() if len(left) == 1 else None
 
 
 def _may_be_zero(value: Expression) -> bool:
-    """Whether only the running script knows if it returns 0: it is calculated, or has been."""
+    """Return True if a return value is computed at run time and so may be 0."""
     if isinstance(value, Variable):
         named = parts(value.text)
         return named.base in OWN or bool(named.changes)

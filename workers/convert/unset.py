@@ -1,7 +1,8 @@
-"""What a value that is not there counts as in a comparison.
+"""Semantics of unset variables in comparisons and arithmetic.
 
-For OpenSIPS it is equal to NULL alone, and neither more nor less than any number. Kamailio takes it
-for an empty text or for 0, as the other side is; and a `$var()` without a value is 0.
+In OpenSIPS an unset value equals only NULL, and is neither greater nor less than any number.
+Kamailio treats it as an empty string or 0, depending on the other operand, and an unset `$var()` is
+0.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ _ONE_HEADER: Final = re.compile(r'\((\w+\.message\.named\("[^"]*"\)\[[\d:-]+\]) 
 
 
 def header_there(code: Code) -> Code | None:
-    """Whether a message has a header, which may be empty; None for what is no header."""
+    """Return a test for the presence of the header that `code` reads; None if it reads none."""
     if found := _HEADER.fullmatch(code.text):
         return Code(f"{found[1]}.message.named({found[2]})")
     found = _ONE_HEADER.fullmatch(code.text)
@@ -40,7 +41,7 @@ def header_there(code: Code) -> Code | None:
 
 
 def may_be_unset(scope: Scope, value: Expression) -> bool:
-    """Whether a variable may have no value where the script asks for it."""
+    """Return True if an expression is a variable that may be unset at this point."""
     if not isinstance(value, Variable):
         return False
     named = parts(value.text)
@@ -54,18 +55,18 @@ def may_be_unset(scope: Scope, value: Expression) -> bool:
 
 
 def is_there(scope: Scope, variable: Variable) -> Code:
-    """Whether a variable has a value."""
+    """Return code that tests whether a variable is set."""
     named = parts(variable.text)
     if named.base in OWN:
         name = name_in(scope, named)
-        scope.keep(name).may_be_none = True  # so that it has no value until it gets one
+        scope.keep(name).may_be_none = True  # so that it starts as None
         return Code(f"{scope.read(name).text} is not None", BOOL, COMPARED)
     code = untransformed(scope, variable.text)
     return header_there(code) or code
 
 
 def is_number_or_nothing(scope: Scope, value: Expression) -> bool:
-    """Whether this is a variable of OpenSIPS that holds a number, or None if nothing has set it."""
+    """Return True for an OpenSIPS variable that holds an integer, or None while unset."""
     if not isinstance(value, Variable) or KAMAILIO in scope.constants:
         return False
     named = parts(value.text)
@@ -74,7 +75,7 @@ def is_number_or_nothing(scope: Scope, value: Expression) -> bool:
 
 
 def as_compared(scope: Scope, value: Binary, code: Code) -> Code:
-    """A comparison whose left side may have no value."""
+    """Adjust a translated comparison for a left operand that may be unset."""
     left, said = value.left, constant_in(scope, value.right)
     if "missing(" in code.text or not isinstance(left, Variable):
         return code
@@ -104,7 +105,7 @@ def as_compared(scope: Scope, value: Binary, code: Code) -> Code:
 
 
 def is_no_zero(scope: Scope, value: Binary) -> Code | None:
-    """`$var(x) != ""` in Kamailio, where 0 does not differ from an empty text."""
+    """Translate Kamailio's `$var(x) != ""`, where 0 equals an empty string; else return None."""
     if KAMAILIO not in scope.constants or constant_in(scope, value.right) != "":
         return None
     if not isinstance(value.left, Variable) or parts(value.left.text).base != "var":
@@ -118,7 +119,7 @@ def is_no_zero(scope: Scope, value: Binary) -> Code | None:
 
 
 def remark_on_sum(scope: Scope, value: Binary) -> None:
-    """A calculation of OpenSIPS whose first number may be missing."""
+    """Add a report note if an OpenSIPS calculation starts with a variable that may be unset."""
     first: Expression = value
     while isinstance(first, Binary):
         first = first.left
@@ -132,7 +133,7 @@ def remark_on_sum(scope: Scope, value: Binary) -> None:
 
 
 def remark_on_zero(scope: Scope, value: Binary, first: Expression) -> None:
-    """A text of Kamailio's that is a number where nothing has set it."""
+    """Add a report note if a Kamailio `$var()` used as a string may be unset and so be 0."""
     named = parts(first.text) if isinstance(first, Variable) else None
     if not named or named.base != "var" or named.changes or not may_be_unset(scope, first):
         return
@@ -142,7 +143,7 @@ def remark_on_zero(scope: Scope, value: Binary, first: Expression) -> None:
 
 
 def constant_in(scope: Scope, value: Expression) -> str | int | None:
-    """What a text or number of the script says; None for anything else."""
+    """Return the value of a string or number constant, or None for any other expression."""
     if isinstance(value, Unary) and value.sign == "-":
         number = constant_in(scope, value.value)
         return -number if isinstance(number, int) else None
@@ -157,7 +158,7 @@ def constant_in(scope: Scope, value: Expression) -> str | int | None:
 
 
 def _holds_for_nothing(sign: str, said: str | int) -> bool:
-    """Whether an empty text, or 0, would pass."""
+    """Return True if a comparison with the constant `said` is true for an empty string or 0."""
     if isinstance(said, str):
         return (sign == "=~" and bool(re.search(posix(said), ""))) or (sign, said) == ("==", "")
     passes = {"==": said == 0, "<": said > 0, "<=": said >= 0, ">": said < 0, ">=": said <= 0}
@@ -165,7 +166,7 @@ def _holds_for_nothing(sign: str, said: str | int) -> bool:
 
 
 def _is_text(scope: Scope, variable: Variable) -> bool:
-    """Whether a variable is a text of the message itself, whatever it says."""
+    """Return True if a variable is a string taken directly from the SIP message."""
     named = parts(variable.text)
     return (
         named.base not in OWN
@@ -175,7 +176,7 @@ def _is_text(scope: Scope, variable: Variable) -> bool:
 
 
 def _is_number(scope: Scope, value: Expression) -> bool:
-    """Whether this is a variable of the script that holds numbers alone."""
+    """Return True if an expression is a script variable that only holds integers."""
     if not isinstance(value, Variable):
         return False
     named = parts(value.text)
@@ -183,7 +184,7 @@ def _is_number(scope: Scope, value: Expression) -> bool:
 
 
 def _compared_with_zero(scope: Scope, value: Binary, said: str | int | None, code: Code) -> Code:
-    """Kamailio compares numbers where the left side is one, and takes a text for 0."""
+    """Adjust a Kamailio `==` for an unset `$var()`, which is 0 and forces a numeric comparison."""
     assert isinstance(value.left, Variable)
     named = parts(value.left.text)
     if value.sign != "==" or re.fullmatch(r"\s*[+-]?\d+\s*", str(said)):

@@ -1,4 +1,4 @@
-"""`$variables`: what reading one gives."""
+"""Translation of reads of script `$variables` and their transformations."""
 
 from __future__ import annotations
 
@@ -39,11 +39,12 @@ from workers.convert.tokens import _balanced, _end_of_variable
 OWN: Final = frozenset(["var", "avp", "xavp", "xavu", "xavi", "avpx", "uac_req"])
 IN_DIALOG: Final = frozenset(["dlg_var", "dlg_val", "dlg_ctx"])
 ONLY_THERE: Final = frozenset(["DLG_status", "DLG_did", "dlg", "adu"])
-_TRANSFORMED: Final = re.compile(r"\{((?:[^{}]|\{[^{}]*\})*)\}")  # a pattern has its own
+# a regular expression may contain braces itself
+_TRANSFORMED: Final = re.compile(r"\{((?:[^{}]|\{[^{}]*\})*)\}")
 
 
 class Named(NamedTuple):
-    """The parts of `$(avp(s:x)[1]{s.len})`."""
+    """A parsed variable such as `$(avp(s:x)[1]{s.len})`: class, name, index, transformations."""
 
     base: str
     argument: str
@@ -53,7 +54,7 @@ class Named(NamedTuple):
 
 @cache
 def parts(text: str) -> Named:
-    """What a variable's text says."""
+    """Parse a variable's text into its class, name, index and transformations."""
     inner = text.lstrip("$")
     if inner.startswith("(") and inner.endswith(")"):
         inner = inner[1:-1]
@@ -72,7 +73,7 @@ def parts(text: str) -> Named:
 
 
 def _behind(text: str) -> int:
-    """Where a variable's own transformations begin: those within its brackets are others'."""
+    """Return the offset of a variable's transformations, skipping nested brackets, or -1."""
     at = 0
     while at < len(text) and text[at] != "{":
         at = _balanced(text, at) if text[at] in "([" else at + 1
@@ -81,7 +82,7 @@ def _behind(text: str) -> int:
 
 @cache
 def own_name(named: Named) -> str:
-    """A variable of the script as Python has names."""
+    """Return the Python identifier for a script variable."""
     name = re.sub(r"^[si]:", "", named.argument)
     name = re.sub(r"\[0\]", "", name)
     name = re.sub(r"\W+", "_", name).strip("_").lower()
@@ -93,19 +94,19 @@ def own_name(named: Named) -> str:
 
 
 def flag_name(text: str) -> str:
-    """A flag as Python has names."""
+    """Return the Python identifier for a script flag."""
     name = re.sub(r"\W+", "_", text).strip("_").lower()
     return f"flag_{name}" if not name or name[0].isdigit() or name in TAKEN else name
 
 
 def _identity(named: Named) -> tuple[str, str]:
-    """What a variable is to the script, where capitals count."""
+    """Return the case-sensitive (class, name) pair that identifies a variable in the script."""
     name = re.sub(r"^[si]:|\[0\]", "", named.argument)
     return named.base, name + (named.place if named.place.startswith("=>") else "")
 
 
 def twins_in(text: str, routes: Iterable[str]) -> dict[tuple[str, str], str]:
-    """Names for what would share one here: `$var(x)`, `$avp(x)`, `setflag(X)` and `route[X]`."""
+    """Return distinct names for `$var(x)`, `$avp(x)`, flags and routes that would collide."""
     found: dict[str, dict[tuple[str, str], None]] = {
         name: {("route", name): None} for name in routes
     }
@@ -124,11 +125,12 @@ def twins_in(text: str, routes: Iterable[str]) -> dict[tuple[str, str], str]:
 
 
 _OWN_ONE: Final = re.compile(r"\$\(?((?:var|x?avp|xav[ui])\([^()$]*\))")
-_FLAG: Final = re.compile(r"(?:set|is)([bs]?)flag(?:set)?\(\s*[\"']?(\w+)")  # three sets of them
+# message, branch and script flags
+_FLAG: Final = re.compile(r"(?:set|is)([bs]?)flag(?:set)?\(\s*[\"']?(\w+)")
 
 
 def name_in(scope: Scope, named: Named) -> str:
-    """A variable's name in a conversion."""
+    """Return a variable's Python name in this conversion, with collisions resolved."""
     return scope.twins.get(_identity(named)) or own_name(named)
 
 
@@ -136,7 +138,7 @@ def name_in(scope: Scope, named: Named) -> str:
 
 
 def read(scope: Scope, text: str) -> Code:
-    """The value of a variable."""
+    """Translate a read of a variable, including its transformations."""
     named = parts(text)
     code = _read(scope, text, named)
     for change in named.changes:
@@ -153,7 +155,7 @@ def read(scope: Scope, text: str) -> Code:
 
 
 def untransformed(scope: Scope, text: str) -> Code:
-    """The value of a variable before its `{s.len}` and the like."""
+    """Translate a read of a variable, ignoring transformations such as `{s.len}`."""
     return _read(scope, text, parts(text))
 
 
@@ -166,7 +168,7 @@ def _read(scope: Scope, text: str, named: Named) -> Code:
         if named.place and not named.place.startswith("=>") and named.place not in ("0", "*"):
             return scope.missing(text, "indexed (stacked) values are not supported")
         name = name_in(scope, named)
-        if base == "uac_req":  # then its line cannot go into that of send_request()
+        if base == "uac_req":  # so its assignment is not inlined into send_request()
             scope.keep(f"asked {name}").kinds.add(base)
         row = re.fullmatch(r"(\w+)(?:\[0\])?=>(\w+)", named.argument)
         if row and scope.is_kept(answer_name(row[1])):
@@ -178,7 +180,7 @@ def _read(scope: Scope, text: str, named: Named) -> Code:
             scope.read(name)
             if base != "var" or f"given {name}" in scope.constants:
                 return scope.missing(text, "it is never set in this script", CALLS)
-            scope.function.initial[name] = "0"  # which every $var() is at first
+            scope.function.initial[name] = "0"  # the initial value of every $var()
             return Code(name, INT)
         return scope.read(name, is_zero=base == "var" and KAMAILIO in scope.constants)
     if base in ONLY_THERE:
@@ -203,19 +205,19 @@ def _read(scope: Scope, text: str, named: Named) -> Code:
 
 
 def _as_told(scope: Scope, text: str) -> str:
-    """Of a Request-URI that names no transport, Kamailio says it in capitals."""
+    """Use Kamailio's upper-case "UDP" as the default transport if the script is Kamailio's."""
     return text.replace('b"udp"', 'b"UDP"') if KAMAILIO in scope.constants else text
 
 
 def uri_now(scope: Scope) -> str:
-    """The Request-URI as it is by now: `$ru =` and lookup() have put another into `targets`."""
+    """Return code for the current Request-URI, which `$ru =` or lookup() may have replaced."""
     if "targets" not in scope.path.uris:
         return "request.uri.raw"
     return f"uri_of(request, {scope.read('targets').text})"
 
 
 def is_for_us(scope: Scope) -> Code:
-    """Whether the Request-URI, as it is by now, names one of our domains or listeners."""
+    """Return code that tests whether the current Request-URI is a local domain or listener."""
     if "targets" not in scope.path.uris:
         return Code("request.is_for_us", BOOL)
     return Code(f"request.worker.identity.is_ours(parse_uri({uri_now(scope)}))", BOOL)
@@ -236,7 +238,7 @@ def _level(text: str) -> int:
     return ADDED if " + " in text or " % " in text else 9
 
 
-# Whatever sends an answer is no sender of the request.
+# These describe the request's sender, so they are wrong for a response.
 _OF_SENDER: Final = frozenset(
     {
         "request.source.host",
@@ -249,7 +251,7 @@ _OF_SENDER: Final = frozenset(
 
 
 def _in_context(scope: Scope, code: Code) -> Code:
-    """What a script asks of a message is that of the reply where it handles one."""
+    """In a reply route, rewrite code to read from the response instead of the request."""
     if scope.function.context != REPLY:
         return code
     text = code.text.replace("request.message.", "reply.message.")
@@ -275,12 +277,12 @@ def _header(scope: Scope, named: Named) -> Code:
 
 
 def answer_name(result: str) -> str:
-    """The variable that keeps what a statement has found, by its name in the script."""
+    """Return the Python variable name for an SQL result that the script calls `result`."""
     return f"found_{re.sub(r'[^a-z0-9]+', '_', result.lower())}"
 
 
 def _answer(scope: Scope, named: Named) -> Code:
-    """`$dbr(ra=>rows)`, `$dbr(ra=>[0,1])`."""
+    """Translate a read of an SQL result: `$dbr(ra=>rows)` or `$dbr(ra=>[0,1])`."""
     result, _, what = named.argument.partition("=>")
     found = scope.read(answer_name(result)).text
     if what == "rows":
@@ -302,12 +304,12 @@ def _environment(scope: Scope, named: Named) -> Code:
 
 
 def _time(scope: Scope, named: Named) -> Code:
-    """`$time(hour)` of Kamailio, `$time(%H)` of OpenSIPS."""
+    """Translate Kamailio's `$time(hour)` or OpenSIPS' `$time(%H)`."""
     form = _CLOCK.get(named.argument, named.argument)
     if "%" not in form:
         return scope.missing(f"$time({named.argument})", "time.strftime(format)", CALLS)
     said = f"time.strftime({quoted(form)})"
-    if named.argument == "wday":  # where Sunday is 1
+    if named.argument == "wday":  # Kamailio counts Sunday as 1
         return Code(f"int({said}) + 1", INT, ADDED)
     if named.argument in _CLOCK:
         return Code(f"int({said})", INT)
@@ -327,7 +329,7 @@ _CLOCK: Final = {
 
 
 def _parameter(scope: Scope, named: Named) -> Code:
-    """`$param(1)` of `route(name, value)`."""
+    """Translate `$param(1)`, an argument passed by `route(name, value)`."""
     return scope.read(f"param_{named.argument}")
 
 
@@ -361,7 +363,7 @@ def _user(scope: Scope, named: Named) -> Code:
 
 
 def _accounted(scope: Scope, named: Named) -> Code:
-    """`$Au`: who has shown a password, or else who From says; with his domain in Kamailio."""
+    """Translate `$Au`: the authenticated user, else the From user; with the domain in Kamailio."""
     name, caller = _user(scope, named), "parse_uri(request.message.from_uri)"
     if name.text != "user.name":
         name = Code(f"{name.text} or {caller}.user", BYTES, OR)
@@ -372,7 +374,7 @@ def _accounted(scope: Scope, named: Named) -> Code:
 
 
 def _digest_uri(scope: Scope, named: Named) -> Code:
-    """`$adu`, which scripts ask for to see whether there are credentials."""
+    """Translate `$adu`, which scripts use to test for the presence of credentials."""
     given = 'header(request, "Authorization") or header(request, "Proxy-Authorization")'
     return Code(given, BYTES, OR)
 
@@ -395,7 +397,7 @@ def _listener(scope: Scope, named: Named) -> Code:
 
 
 def _setting(scope: Scope, named: Named) -> Code:
-    """`$sel(cfg_get.pstn.gw_ip)`: a value that stands at the top of the script."""
+    """Translate `$sel(cfg_get.pstn.gw_ip)`, a custom parameter, into a policy constant."""
     name = named.argument.removeprefix("cfg_get.").replace(".", "_").upper()
     if not named.argument.startswith("cfg_get."):
         return scope.missing(f"$sel({named.argument})", "unknown select")
@@ -459,7 +461,7 @@ _READERS: Final[dict[str, _Reader]] = {
 
 
 def may_miss(code: Code) -> bool:
-    """Whether a value is that of a part which a message or a call may lack."""
+    """Return True if code reads a part that a message or a dialog may lack."""
     return bool(_OPTIONAL.fullmatch(code.text))
 
 
@@ -473,7 +475,7 @@ _OPTIONAL: Final = re.compile(
 
 
 def shows_nothing(scope: Scope, text: str) -> None:
-    """Within a text, a number that nothing has set leaves no trace, not even a 0."""
+    """Make an unset numeric variable interpolate as an empty string rather than as 0."""
     named = parts(text)
     if named.changes[-1:] == ("s.int",) and may_miss(_read(scope, text, named)):
         scope.remark(f"if unset, {text} expands to nothing in the original, but to 0 here", COMFORT)
@@ -485,7 +487,7 @@ def shows_nothing(scope: Scope, text: str) -> None:
 
 
 def text_with_variables(scope: Scope, text: str) -> Code:
-    """A text of a call, with its variables filled in."""
+    """Translate a string with embedded variables into a bytes expression."""
     found: list[Code] = []
     start = at = 0
     while (at := text.find("$", at)) >= 0:
@@ -507,7 +509,7 @@ def text_with_variables(scope: Scope, text: str) -> Code:
 
 
 def transformed(code: Code, change: str) -> Code | None:
-    """`{s.len}` and its like; None for what has no counterpart here."""
+    """Apply a transformation such as `{s.len}` to code; return None if it is unsupported."""
     name, *given = change.split(",")
     value = as_bytes(code)
     text = value.within(9)
@@ -550,7 +552,7 @@ def transformed(code: Code, change: str) -> Code | None:
 
 
 def part_of(uri: str, name: str) -> Code:
-    """A part of a URI; what comes from elsewhere than the first line, From and To may be none."""
+    """Return code for a URI component; it tolerates invalid URIs unless already validated."""
     kind = INT if name == "port" else BYTES
     if _SURE.fullmatch(uri):
         return Code(f"parse_uri({uri}).{name}", kind)
@@ -596,18 +598,19 @@ _CHANGES: Final = {
 
 
 def _substituted(value: Code, rule: str) -> Code | None:
-    """`/pattern/text/flags` of sed."""
+    """Translate a sed-style `/pattern/text/flags` rule into `re.sub()`; None if malformed."""
     found = rule.strip().split(rule.strip()[0])
     if len(found) != 4:
         return None
-    text = re.sub(r"\\(0|\d(?=\d))", r"\\g<\1>", found[2])  # a group has one digit there
+    # group references have only one digit in the script
+    text = re.sub(r"\\(0|\d(?=\d))", r"\\g<\1>", found[2])
     flags = ", flags=re.I" if "i" in found[3] else ""
     count = "" if "g" in found[3] else ", count=1"
     return Code(f"re.sub({raw(posix(found[1]))}, {raw(text)}, {value.text}{count}{flags})", BYTES)
 
 
 def posix(pattern: str) -> str:
-    """A regular expression of POSIX as Python writes it."""
+    """Convert the POSIX character classes in a regular expression into Python syntax."""
     names = {
         "digit": "0-9",
         "alpha": "A-Za-z",

@@ -1,1 +1,1 @@
-"""The lookups process: asks web servers for policies."""
+"""The lookups process: performs HTTP requests on behalf of policies."""

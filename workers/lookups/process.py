@@ -1,9 +1,8 @@
-"""The process that asks web servers for the workers' policies (`request.http_get`).
+"""The process that performs HTTP requests for the workers' policies (`request.http_get`).
 
-It also tells the one that sends pushes to phones (`[push] url`), and the one that wants events
-(webhook.py); none takes another's room.
-It may be slow, hang in a name server or be killed: a worker waits for none of that, and its policy
-for no longer than it said.
+It also sends push notifications (`[push] url`) and webhook events (webhook.py), each with a
+separate concurrency limit. It may be slow, hang in DNS or be killed: a worker never blocks on it,
+and a policy waits no longer than its own timeout.
 """
 
 from __future__ import annotations
@@ -40,23 +39,23 @@ if TYPE_CHECKING:
     from workers.lookups.push_services import PushServices
 
 BATCH: Final = 64
-TURN_S: Final = 0.2  # between two heartbeats; a question whose wake-up got lost is found then
-IDLE_S: Final = 1.5  # that a connection is kept: some web servers close theirs after two
-REPEAT_S: Final = 0.005  # between two tries to give an answer to a worker that is busy
+TURN_S: Final = 0.2  # heartbeat interval; also catches queries whose wake-up was lost
+IDLE_S: Final = 1.5  # idle connection lifetime: some web servers close theirs after 2 s
+REPEAT_S: Final = 0.005  # retry interval for delivering a result to a busy worker
 AGENT: Final = "sipherd"
-ALARM_S: Final = 60.0  # between two lines about the same push service
+ALARM_S: Final = 60.0  # minimum interval between warnings about one push service
 TOKENS_FAULT: Final = (UNKNOWN, NOT_SENT)
 
 
 def run(child: Child) -> int:
-    """Ask until told to stop."""
+    """Serve HTTP lookups until the process is told to stop; return the exit code."""
     assert child.lookups is not None
     allow_descriptors()
     return asyncio.run(Asker(child, child.lookups).serve())
 
 
 class Asker:
-    """Takes questions out of the mailbox and answers each by an internal message."""
+    """Runs the HTTP queries from the mailbox and returns each result as an internal message."""
 
     def __init__(self, child: Child, mailbox: Mailbox) -> None:
         self.child = child
@@ -66,13 +65,14 @@ class Asker:
         self.repeating = False
         self.tasks: set[asyncio.Task[None]] = set()
         self.pushes: set[asyncio.Task[None]] = set()
-        self.services: PushServices | None = None  # that get pushes from us
+        # direct APNs and FCM client, if keys are configured
+        self.services: PushServices | None = None
         self.silent_until: dict[str, float] = {}  # by service
         self.ended = asyncio.Event()
         self.session: ClientSession | None = None
 
     async def serve(self) -> int:
-        """The loop: events from the mailbox, and a heartbeat."""
+        """Run the main loop: process the mailbox and send heartbeats until stopped."""
         import aiohttp
 
         if self.child.config.push.apple_key or self.child.config.push.google_account:
@@ -95,7 +95,7 @@ class Asker:
             connector=connector,
             headers=headers,
             auto_decompress=False,
-            cookie_jar=aiohttp.DummyCookieJar(),  # what one call is told is not another's
+            cookie_jar=aiohttp.DummyCookieJar(),  # do not leak cookies from one call to another
         ) as session:
             self.session = session
             while not self.ended.is_set():
@@ -103,7 +103,7 @@ class Asker:
                 self.take()
                 for task in webhook:
                     if task.done():
-                        task.result()  # it never ends but by an error
+                        task.result()  # the webhook task only ends with an exception; raise it
                 try:
                     await asyncio.wait_for(self.ended.wait(), TURN_S)
                 except TimeoutError:
@@ -117,7 +117,7 @@ class Asker:
         return 0
 
     def take(self) -> None:
-        """Begin with every question that is there."""
+        """Start an HTTP request for every query in the mailbox."""
         self.mailbox.hear()
         while True:
             for data in self.mailbox.take(BATCH):
@@ -126,7 +126,7 @@ class Asker:
                 return
 
     def begin(self, question: HttpQuestion) -> None:
-        """Ask, or refuse when too many are being asked."""
+        """Start a task for a query, or fail it with `TOO_MANY` at the concurrency limit."""
         push, tasks, most = self.child.config.push, self.tasks, self.settings.at_once
         if question.url == PUSH_URL:
             tasks, most = self.pushes, push.at_once
@@ -138,7 +138,7 @@ class Asker:
         task.add_done_callback(tasks.discard)
 
     async def ask(self, question: HttpQuestion, session: ClientSession) -> None:
-        """One look-up, from the name of the server to the last byte within its time."""
+        """Run one HTTP query and send the result; the timeout covers DNS to the last byte."""
         from aiohttp import ClientError
 
         try:
@@ -158,7 +158,10 @@ class Asker:
                 self.answer(question, status, ANSWERED, body)
 
     async def fetch(self, question: HttpQuestion, session: ClientSession) -> tuple[int, bytes]:
-        """Status and body; of one that is too large a byte too much. No redirection is followed."""
+        """Perform the HTTP request, without following redirects, and return (status, body).
+
+        An oversized body is cut off one byte past the limit, so that the caller can detect it.
+        """
         if question.url == PUSH_URL:
             return await self.push(question, session), b""
         method = "GET" if question.body is None else "POST"
@@ -176,7 +179,7 @@ class Asker:
             return response.status, bytes(body)
 
     async def push(self, question: HttpQuestion, session: ClientSession) -> int:
-        """Have a phone woken: the status, 410 where its token is known no more."""
+        """Send a push notification; return the HTTP status, 410 if the device token is unknown."""
         from aiohttp import ClientConnectionError
 
         push = orjson.loads(question.body or b"")
@@ -185,12 +188,14 @@ class Asker:
         question = replace(question, url=self.child.config.push.url)
         try:
             status, body = await self.fetch(question, session)
-        except ClientConnectionError:  # it has just closed a connection that nobody used
+        except ClientConnectionError:  # the server has just closed an idle connection
             status, body = await self.fetch(question, session)
         return UNKNOWN if is_unknown(status, body) else status
 
     def answer(self, question: HttpQuestion, status: int, failure: int, body: bytes = b"") -> None:
-        """Tell the worker; again while its inbox is full or busy, until its own clock is over."""
+        """Send a query's result to its worker, retrying for a while if the inbox is full or
+        locked.
+        """
         if question.url == PUSH_URL and not 200 <= status < 300:
             self.complain(question, status, FAILURES[failure])
         data = encode_answer(question.number, status, failure, body)
@@ -199,14 +204,14 @@ class Asker:
             self.repeat()
 
     def complain(self, question: HttpQuestion, status: int, reason: str) -> None:
-        """Say that pushes fail, of each service at most once a minute; old tokens are no fault."""
+        """Log a failed push, at most once a minute per service; token errors are not logged."""
         provider, now = orjson.loads(question.body or b"")["provider"], time.monotonic()
         if status not in TOKENS_FAULT and now >= self.silent_until.get(provider, 0.0):
             self.silent_until[provider] = now + ALARM_S
             self.child.log.warning("push failed", service=provider, code=status, reason=reason)
 
     def repeat(self) -> None:
-        """Deliver what could not be, and come back while there is more."""
+        """Retry undelivered results, and schedule another retry if any remain."""
         self.deliveries.repeat(time.monotonic())
         self.repeating = len(self.deliveries.kept) > 0
         if self.repeating:
@@ -214,8 +219,8 @@ class Asker:
 
 
 def host_of(url: str) -> str | None:
-    """The host that a URL names: the rest may hold what is nobody's business."""
+    """Return only the host of a URL, since the rest may be confidential; None if invalid."""
     try:
         return urlsplit(url).hostname
-    except ValueError:  # it is no URL, and that may be why the look-up failed
+    except ValueError:  # not a valid URL, which may be why the lookup failed
         return None

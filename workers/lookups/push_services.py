@@ -1,4 +1,4 @@
-"""Apple and Google, told of pushes without a web server in between."""
+"""Direct delivery of push notifications to Apple (APNs) and Google (FCM)."""
 
 from __future__ import annotations
 
@@ -25,14 +25,14 @@ HOSTS: Final = {
 }
 SCOPE: Final = "https://www.googleapis.com/auth/firebase.messaging"
 GRANT: Final = "urn:ietf:params:oauth:grant-type:jwt-bearer"
-AGAIN_S: Final = 2.0  # after a login that nobody gave us
-LIFE_S: Final = 2_400  # Apple takes one login for 20 to 60 minutes, Google for an hour
-STRANGER: Final = 403  # an app of another maker, for whom our key says nothing
-APP: Final = re.compile(r"(?:([A-Z0-9]{10})\.)?([A-Za-z0-9.-]+)")  # its team, and its own name
+AGAIN_S: Final = 2.0  # retry delay after failing to obtain an auth token
+LIFE_S: Final = 2_400  # Apple accepts a token for 20 to 60 minutes, Google for an hour
+STRANGER: Final = 403  # the app belongs to another team, for which the key is not valid
+APP: Final = re.compile(r"(?:([A-Z0-9]{10})\.)?([A-Za-z0-9.-]+)")  # team ID and bundle ID
 
-# Each connection carries many requests and is kept: Apple takes frequent new ones for an attack.
+# Connections are multiplexed and kept open: Apple treats frequent reconnects as an attack.
 CONNECTIONS: Final = httpx2.Limits(max_connections=16, keepalive_expiry=None)
-ALIVE: Final = (  # so that a firewall on the way keeps it too, or we hear at once that it has not
+ALIVE: Final = (  # keeps firewall state alive, and detects quickly when it is lost
     (socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1),
     (socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, 60),
     (socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, 10),
@@ -41,7 +41,7 @@ ALIVE: Final = (  # so that a firewall on the way keeps it too, or we hear at on
 
 
 def connected() -> httpx2.AsyncClient:
-    """Connections of HTTP/2."""
+    """Create an HTTP/2 client with long-lived connections."""
     way = httpx2.AsyncHTTPTransport(
         http1=False, http2=True, limits=CONNECTIONS, socket_options=ALIVE
     )
@@ -49,25 +49,28 @@ def connected() -> httpx2.AsyncClient:
 
 
 class Login:
-    """Who we are to one service, made anew when that is old, or when the service refuses it."""
+    """Auth token for one push service, renewed when it expires or the service rejects it."""
 
     def __init__(self, make: Callable[[int], Awaitable[str]]) -> None:
         self.make = make
         self.token = ""
         self.made_at = 0.0
-        self.pause_s = 0.0  # until the next one, while each is refused
+        self.pause_s = 0.0  # backoff before the next renewal while tokens keep being rejected
         self.failed_until = 0.0
         self.renewing = asyncio.Lock()
 
     async def get(self, refused: str = "") -> str:
-        """The one in use, or another than that which was refused; too many are refused as well."""
+        """Return the current auth token, renewing it if it has expired or equals `refused`.
+
+        Renewals back off, because the services also reject tokens that are renewed too often.
+        """
         async with self.renewing:
             now = time.time()
             life_s = self.pause_s if refused == self.token else LIFE_S
             if time.monotonic() < self.failed_until:
                 raise ConnectionError("no login")
             if not 0 <= now - self.made_at < life_s:  # the clock may have been set back
-                self.failed_until = time.monotonic() + AGAIN_S  # unless it comes to its end
+                self.failed_until = time.monotonic() + AGAIN_S  # cleared below on success
                 self.token, self.made_at = await self.make(int(now)), now
                 self.pause_s = min(max(1.0, 2 * self.pause_s), LIFE_S) if refused else 0.0
                 self.failed_until = 0.0
@@ -75,7 +78,7 @@ class Login:
 
 
 class PushServices:
-    """Sends pushes to the services whose keys there are; `hosts` are where they live."""
+    """Client for the push services that have keys configured; `hosts` gives their base URLs."""
 
     def __init__(self, settings: PushSettings, hosts: dict[str, str] = HOSTS) -> None:
         self.hosts = hosts
@@ -93,11 +96,14 @@ class PushServices:
         self.client = connected()
 
     def reaches(self, provider: str) -> bool:
-        """Whether pushes of a `pn-provider` go by here."""
+        """Return True if pushes for this `pn-provider` value can be sent directly."""
         return bool((self.apple_key and provider in APPLE) or (self.account and provider in GOOGLE))
 
     async def send(self, push: dict[str, str]) -> int:
-        """Send one; the status, 410 where the token is known no more. OSError: not reached."""
+        """Send a push; return the HTTP status, 410 if the device token is unknown.
+
+        Raises OSError if the service is unreachable.
+        """
         try:
             if push["provider"] in GOOGLE:
                 return await self.tell_google(push)
@@ -106,7 +112,11 @@ class PushServices:
             raise ConnectionError(type(error).__name__) from None
 
     async def tell_apple(self, push: dict[str, str]) -> int:
-        """An app that finds no call after a push ends it by itself: there is none for `cancel`."""
+        """Send a push through APNs and return the HTTP status.
+
+        No push is sent for a `cancel` event: an app that finds no call after a push ends it by
+        itself.
+        """
         app = APP.fullmatch(push["param"])
         if app is None:
             return UNKNOWN
@@ -135,7 +145,7 @@ class PushServices:
         }
         if self.team:
             return await post(self.client, self.apple, url, headers, body)
-        async with connected() as client:  # whether it is the team of our key, Apple knows
+        async with connected() as client:  # only Apple can tell whether this team matches the key
             login = Login(partial(self.apple_token, team))
             status = await post(client, login, url, headers, body)
             if status == 200:
@@ -143,12 +153,12 @@ class PushServices:
             return status
 
     async def apple_token(self, team: str, now: int) -> str:
-        """Who we are, signed with our key."""
+        """Return the APNs Authorization value: a JWT signed with the configured key."""
         claims = {"iss": team, "iat": now}
         return "bearer " + jwt.encode(claims, self.apple_key, "ES256", headers={"kid": self.key_id})
 
     async def tell_google(self, push: dict[str, str]) -> int:
-        """The app gets all there is to know as data."""
+        """Send a push through FCM as a data message and return the HTTP status."""
         message = {
             "token": push["prid"],
             "android": {"priority": "high", "ttl": "30s"},
@@ -159,7 +169,7 @@ class PushServices:
         return await post(self.client, self.google, url, {}, {"message": message})
 
     async def google_token(self, now: int) -> str:
-        """What Google gives for the service account."""
+        """Fetch an OAuth access token for the Google service account."""
         uri, mail = self.account["token_uri"], self.account["client_email"]
         claims = {"iss": mail, "scope": SCOPE, "aud": uri, "iat": now, "exp": now + 3_600}
         signed = jwt.encode(claims, self.account["private_key"], "RS256")
@@ -169,7 +179,7 @@ class PushServices:
 
 
 def shown(push: dict[str, str]) -> dict[str, str]:
-    """What an app gets to know of a call, by the names that Linphone has for it."""
+    """Return the call details for a push payload, under Linphone's field names."""
     known = {"call-id": push["call_id"], "from-uri": push.get("caller", "")}
     return {**known, "display-name": push.get("name", "")}
 
@@ -177,7 +187,7 @@ def shown(push: dict[str, str]) -> dict[str, str]:
 async def post(
     client: httpx2.AsyncClient, login: Login, url: str, headers: dict[str, str], body: object
 ) -> int:
-    """Ask a service, once more if the connection breaks or if it wants another login."""
+    """POST to a push service, retrying once on a broken connection or a rejected auth token."""
     token, content = await login.get(), orjson.dumps(body)
     for attempt in (1, 2):
         headers["authorization"] = token
@@ -185,7 +195,7 @@ async def post(
             answer = await client.post(url, headers=headers, content=content)
         except (httpx2.NetworkError, httpx2.RemoteProtocolError):
             if attempt == 1:
-                continue  # it has just closed a connection that nobody used
+                continue  # the service has just closed an idle connection
             raise
         if answer.status_code != 401 and b'ProviderToken"' not in answer.content:
             login.pause_s = 0.0

@@ -1,13 +1,13 @@
-"""What comes of a push where the token is to blame."""
+"""Status codes for push failures that are caused by the device token."""
 
 from __future__ import annotations
 
 from typing import Final
 
-UNKNOWN: Final = 410  # the service does not know it any more
-NOT_SENT: Final = 405  # it is for calls, which a VoIP push has to show, and this was a message
+UNKNOWN: Final = 410  # the push service no longer knows the token
+NOT_SENT: Final = 405  # a VoIP token may only announce calls, and this push was for a message
 
-# In answers of Apple, and of Google for a token that is gone or never was one.
+# Found in APNs and FCM responses when a device token is expired or invalid.
 WORDS: Final = (
     b"BadDeviceToken",
     b"DeviceTokenNotForTopic",
@@ -17,5 +17,8 @@ WORDS: Final = (
 
 
 def is_unknown(status: int, body: bytes) -> bool:
-    """Whether an answer says so; a mere 404 may come from whoever knows no such page."""
+    """Return True if a push response says that the device token is unknown.
+
+    A bare 404 does not count, because it may only mean a wrong URL.
+    """
     return status == UNKNOWN or (status >= 400 and any(word in body for word in WORDS))

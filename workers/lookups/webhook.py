@@ -1,7 +1,7 @@
-"""Sends events to the web server of `[webhook] url`, in batches and in their order.
+"""Delivers events to `[webhook] url`, in batches and in order.
 
-What it has accepted is noted in the file of events, so whoever takes this process's place goes on
-there. Signatures are those of Standard Webhooks (standardwebhooks.com).
+The last accepted event is recorded in the outbox file, so a restarted process resumes there.
+Signatures follow Standard Webhooks (standardwebhooks.com).
 """
 
 from __future__ import annotations
@@ -29,17 +29,17 @@ if TYPE_CHECKING:
 
     from workers.runtime.child import Child
 
-LOOK_S: Final = 0.2  # between two looks for events
-SHORTEST_S: Final = 1.0  # the first pause after a failure; each further one is twice as long
+LOOK_S: Final = 0.2  # polling interval for new events
+SHORTEST_S: Final = 1.0  # first backoff after a failure; doubles on each further one
 LONGEST_S: Final = 60.0
-ANSWER_S: Final = 10.0  # that the web server may take
+ANSWER_S: Final = 10.0  # HTTP response timeout
 BATCH_BYTES: Final = 1 << 20
-AT_FAULT: Final = {400, 413, 422}  # by these it says that something is wrong with an event
-OTHERS: Final = 9  # events behind a refused one that are tried, before the newest is
+AT_FAULT: Final = {400, 413, 422}  # statuses that may mean an event itself is invalid
+OTHERS: Final = 9  # later events to try after a rejected one, before trying the newest
 
 
 class Webhook:
-    """One web server's events."""
+    """Sender of queued events to the webhook URL, with batching and retries."""
 
     def __init__(self, child: Child) -> None:
         self.child = child
@@ -47,13 +47,13 @@ class Webhook:
         self.counters = child.tables.slots.counters(child.slot)
         self.outbox: Outbox | None = None
         self.inode = 0
-        self.most = child.config.webhook.batch  # events at a time
-        self.taken: list[Waiting] = []  # out of its turn: it may vouch for the server again
+        self.most = child.config.webhook.batch  # current batch size
+        self.taken: list[Waiting] = []  # accepted out of order; reused to test the server
         self.pause_s = 0.0
         self.again_at = 0.0
 
     async def serve(self) -> None:
-        """Send what comes, for ever."""
+        """Deliver events as they arrive; never returns."""
         import aiohttp
 
         async with aiohttp.ClientSession(
@@ -67,13 +67,13 @@ class Webhook:
                 try:
                     if self.open() and time.monotonic() >= self.again_at:
                         is_more = await self.deliver(session)
-                except ShmError as error:  # it is just being made
+                except ShmError as error:  # the outbox file is still being created
                     self.child.log.debug("events cannot be read", reason=error)
                 if not is_more:
                     await asyncio.sleep(LOOK_S)
 
     def open(self) -> bool:
-        """Have the file open that the timekeeper writes; it may have made another."""
+        """Open the timekeeper's outbox file, again if it was replaced; False if it is missing."""
         try:
             inode = self.path.stat().st_ino
         except FileNotFoundError:
@@ -84,14 +84,14 @@ class Webhook:
         return True
 
     async def deliver(self, session: ClientSession) -> bool:
-        """Send the next batch; whether there was any."""
+        """Send the next batch of events; return False if there was none."""
         assert self.outbox is not None
         batch = self.next_batch(self.outbox)
         if not batch:
             return False
         status = await self.send(session, batch)
         if status in AT_FAULT and len(batch) > 1:
-            self.most = len(batch) // 2  # to find the one that it does not like
+            self.most = len(batch) // 2  # bisect to find the rejected event
         elif status in AT_FAULT and await self.is_to_blame(session, batch):
             self.outbox.accepted = batch[0].number
             self.counters.add(WEBHOOK_DROPPED)
@@ -112,7 +112,7 @@ class Webhook:
         return True
 
     def next_batch(self, outbox: Outbox) -> list[Waiting]:
-        """The next events that go together; those that were overwritten are counted."""
+        """Return the next batch of events, and count any that were overwritten as dropped."""
         events = outbox.waiting(min(self.most, self.child.config.webhook.batch))
         if events and (lost := events[0].number - outbox.accepted - 1):
             outbox.accepted += lost
@@ -126,7 +126,10 @@ class Webhook:
         return events
 
     async def is_to_blame(self, session: ClientSession, refused: list[Waiting]) -> bool:
-        """Whether others are taken, and this event is not: then it is not the server's state."""
+        """Return True if the server accepts later events but still rejects this one.
+
+        In that case the event is at fault, not the server.
+        """
         assert self.outbox is not None
         others = (*self.taken, *self.outbox.waiting(OTHERS + 1), *self.outbox.newest())
         for other in dict.fromkeys(others):
@@ -136,7 +139,7 @@ class Webhook:
         return False
 
     async def send(self, session: ClientSession, batch: list[Waiting]) -> int:
-        """POST some events; the status, 0 without an answer."""
+        """POST a batch of events; return the HTTP status, or 0 if there was no response."""
         from aiohttp import ClientError
 
         settings = self.child.config.webhook
@@ -153,13 +156,13 @@ class Webhook:
 
 
 def body_of(batch: list[Waiting]) -> bytes:
-    """The events as JSON, each with what it is known by."""
+    """Encode a batch of events as JSON, each with its ID and sequence number."""
     events = (b'{"id":"%b","number":%d,%b' % (one.id, one.number, one.text[1:]) for one in batch)
     return b'{"events":[%b]}' % b",".join(events)
 
 
 def headers_of(body: bytes, secret: str, now: int) -> dict[str, str]:
-    """What says who sends it; the same events have the same id each time."""
+    """Build the Standard Webhooks headers; the same body always gets the same ID."""
     name = "msg_" + hashlib.sha256(body).hexdigest()[:32]
     headers = {"webhook-id": name, "webhook-timestamp": str(now)}
     if secret:

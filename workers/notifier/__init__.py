@@ -1,1 +1,1 @@
-"""The process that tells telephones what has become of the calls they watch."""
+"""The notifier process, which generates BLF and presence notifications."""

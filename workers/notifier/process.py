@@ -1,8 +1,8 @@
-"""The process that keeps busy lamps right: it follows the change ring (R10), workers send.
+"""The notifier process: follows the change ring (R10) and asks workers to send NOTIFYs.
 
-While nobody watches, it does nothing but look whether somebody does. What it knows can be read
-anew at any time, so whatever dies is made good by telling watchers once more: what they were told
-last may have been in a dead worker's hands, or another node's.
+Without subscriptions it only checks whether any appear. All its state can be rebuilt from the
+tables. After any process or node dies, it notifies the watchers again, because the last NOTIFY may
+have been lost with it.
 """
 
 from __future__ import annotations
@@ -37,15 +37,15 @@ if TYPE_CHECKING:
     from workers.runtime.child import Child
 
 TURN_MS: Final = 100
-REST_MS: Final = 2_000  # while nobody watches and nothing changes: the next change ends it
-LOOK_S: Final = 1.0  # between two looks at who else is alive
-NOTES: Final = 10_000  # of the ring in a turn
-RECORDS: Final = 500  # read at a stretch
+REST_MS: Final = 2_000  # sleep time without subscriptions or changes; the next change ends it
+LOOK_S: Final = 1.0  # interval for checking which processes are alive
+NOTES: Final = 10_000  # change ring entries per iteration
+RECORDS: Final = 500  # records per scan batch
 FOLLOWED: Final = (DIALOGS, SUBSCRIPTIONS, LOCATION)
 
 
 def run(child: Child) -> int:
-    """Follow the calls until asked to stop."""
+    """Run the notifier process until it is asked to stop."""
     subscriptions, calls = subscriptions_of(child, HybridClock()), child.tables.dialogs
     assert calls is not None
     news = child.reader_eventfds[READER_NOTIFIER]
@@ -53,7 +53,7 @@ def run(child: Child) -> int:
 
 
 class Lamps:
-    """All that is watched on this node."""
+    """The notifier process's loop, which feeds table changes to a `Notifier`."""
 
     def __init__(self, child: Child, subscriptions: Subscriptions, calls: DialogTable) -> None:
         self._child = child
@@ -62,18 +62,19 @@ class Lamps:
         self._cluster = child.tables.cluster
         self._reader = ChangeReader(child.tables.changes)
         self._counters = child.tables.slots.counters(child.slot)
-        self._notifier: Notifier | None = None  # while nobody watches
-        self._is_whole = False  # what it knows of calls
+        self._notifier: Notifier | None = None  # None while there are no subscriptions
+        self._is_whole = False  # the call index is complete
         self._look_at = 0.0
-        self._names: tuple[object, ...] = ()  # of our domains
+        self._names: tuple[object, ...] = ()  # the domain configuration that the index is based on
         self._tags = 0 if self._cluster is None else self._cluster.tag_changes()
         self._alive: set[int] = set()
-        self._is_late = not child.beaten_at  # calls may have ended before this node had them
-        self._head = -1  # of the change ring, when looked at last
-        self._greedy: list[bytes] | None = None  # what workers were told; None: perhaps nothing
+        self._is_late = not child.beaten_at  # calls may have ended before this node took them over
+        self._head = -1  # the change ring's head at the last iteration
+        # the list last sent to the workers; None forces a resend
+        self._greedy: list[bytes] | None = None
 
     def turn(self, now: float, wall_ms: int) -> int:
-        """One look; the milliseconds until the next."""
+        """Run one loop iteration and return the milliseconds until the next."""
         ring = self._reader.ring
         ring.awake(READER_NOTIFIER)
         self.tick(now, wall_ms)
@@ -84,7 +85,7 @@ class Lamps:
         return REST_MS
 
     def tick(self, now: float, wall_ms: int) -> None:
-        """See what has changed, and tell those who watch."""
+        """Process the table changes and notify the affected watchers."""
         if not self._subscriptions.table.count:
             self._notifier = None
             self._tell_greedy([])
@@ -104,7 +105,7 @@ class Lamps:
                 self._is_late = False
             self._notifier.tick(now, wall_ms)
             self._tell_greedy(self._notifier.greedy())
-        except LockTimeout:  # the next turn goes on
+        except LockTimeout:  # the next iteration continues
             self._counters.add(LOCK_TIMEOUTS, 1)
 
     def _begin(self) -> Notifier:
@@ -118,7 +119,7 @@ class Lamps:
         return Notifier(self._subscriptions, calls, *ways, shows_callers)
 
     def _look_around(self, now: float) -> None:
-        """Whoever has died, or acted until now, may not have told what was to be told."""
+        """Check for reloads, dead processes and failovers, after which NOTIFYs are resent."""
         config, lists = self._child.config, self._child.tables.lists
         generation = 0 if lists is None else lists.generation(DOMAINS)
         names = (config.node.domains, generation, config.dialog.lamps_show_callers)
@@ -134,7 +135,7 @@ class Lamps:
         self._names, self._alive, self._tags = names, alive, tags
 
     def _read_all(self, notifier: Notifier, now: float, wall: int) -> None:
-        """Learn of all calls, and who is watched."""
+        """Rebuild the call index and the list of watched users with a full table scan."""
         self._reader.resume()
         notifier.calls.clear()
         parties: set[bytes] = set()
@@ -150,7 +151,9 @@ class Lamps:
             self._child.pause()
 
     def _follow(self, notifier: Notifier, now: float, wall: int) -> bool:
-        """Read what has changed since the last turn; False when that cannot be told."""
+        """Process new change ring entries; return False if some were lost and a rescan is
+        needed.
+        """
         ring = self._reader.ring
         changed: dict[int, set[bytes]] = {each: set() for each in FOLLOWED}
         for _ in range(NOTES):
@@ -170,7 +173,7 @@ class Lamps:
         return True
 
     def _tell_greedy(self, greedy: list[bytes]) -> None:
-        """Let workers know who has too many lamps; new ones know of nobody."""
+        """Send the workers the watchers at the subscription limit, if that list has changed."""
         if greedy != self._greedy:
             self._greedy = greedy
             names = listed([(b"", name) for name in greedy])

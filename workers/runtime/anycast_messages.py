@@ -1,11 +1,12 @@
-"""Messages for a request that is under way at another node with the same address.
+"""Anycast: passes a SIP message to the node that has its transaction.
 
-A worker leaves one with its clusterer, which sends it to that node, whose clusterer puts it into
-the inbox of the worker that has the call, as if it had come there: u16 node · u8 listener · u8
-bytes of the sender's sockaddr · the sockaddr · the datagram. Between nodes it has no number.
+A worker gives the message to its clusterer, which sends it to that node; the clusterer there puts
+it into the inbox of the worker that owns the call, as if it had arrived directly. Format: u16 node,
+u8 listener, u8 length of the sender's sockaddr, the sockaddr, the datagram. The node number is
+omitted between nodes.
 
-Of a COPY all other nodes hear. The worker that has the call gets u16 node · the datagram; that of
-an INVITE all workers get.
+A `COPY` goes to all other nodes. The worker that owns the call receives u16 node and the datagram;
+the copy of an INVITE goes to all workers.
 """
 
 from __future__ import annotations
@@ -14,25 +15,25 @@ from typing import Final, NamedTuple
 
 from proxy.errors import BadFrame
 
-STRAY: Final = 23  # among the numbers of `InternalMessage`
+STRAY: Final = 23  # in the same number space as `InternalMessage`
 COPY: Final = 24
 SOCKADDR_BYTES: Final = (16, 28)  # of IPv4 and IPv6
 
 
 class Stray(NamedTuple):
-    """A datagram as a worker has received it."""
+    """A received datagram with its listener and source address, for passing to another node."""
 
     listener: int
     sockaddr: bytes
     data: bytes
 
     def encode(self) -> bytes:
-        """What travels between nodes."""
+        """Serialize the datagram for transfer to another node."""
         return bytes((self.listener, len(self.sockaddr))) + self.sockaddr + self.data
 
     @classmethod
     def decode(cls, body: bytes) -> Stray:
-        """What another node says; BadFrame when it is none."""
+        """Parse a datagram passed on by another node; raise `BadFrame` if it is malformed."""
         if len(body) < 2 or body[1] not in SOCKADDR_BYTES or len(body) <= 2 + body[1]:
             raise BadFrame(f"a message of {len(body)} bytes that no phone has sent")
         end = 2 + body[1]

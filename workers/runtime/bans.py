@@ -1,4 +1,4 @@
-"""Whom the flood guard bans: who sends too much, and whom the policy does not want."""
+"""Flood guard bans: sources that exceed a rate limit or that the policy bans."""
 
 from __future__ import annotations
 
@@ -17,15 +17,15 @@ from workers.system.clocks import monotonic_ms, wall_ms
 from workers.tables.script_tables import BANNED
 
 LONGEST_S: Final = 315_360_000  # ten years
-COUNTED_S: Final = 60  # wrong passwords
-WRONG: Final = "wrong"  # before an address: how many it has sent
+COUNTED_S: Final = 60  # window for counting wrong passwords
+WRONG: Final = "wrong"  # key prefix of the per-address count of wrong passwords
 
 
 class Bans:
-    """Decides about a source that has just gone over a limit, or that the policy does not want.
+    """Bans source addresses that exceed a limit or that the policy asks to ban.
 
-    What goes over the limit for datagrams is banned by this node, the others by all: `shared` has
-    for how long, and counts wrong passwords.
+    Bans for exceeding the datagram rate are local to this node; all others are cluster-wide. The
+    replicated table `shared` stores cluster-wide bans and counts wrong passwords.
     """
 
     def __init__(
@@ -47,7 +47,7 @@ class Bans:
         self._wrong_passwords = wrong_passwords
 
     def over(self, source: int, now_ms: int) -> None:
-        """Ban the source unless it is trusted."""
+        """Ban a source that exceeded the datagram rate limit, unless it is trusted."""
         if source in self._trusted:
             return
         passed_s = max(now_ms % self._sources.unit, 1) / 1_000
@@ -55,7 +55,7 @@ class Bans:
         self._ban(source, self._seconds, now_ms, rate=rate)
 
     def ban(self, address: str, seconds: float, reason: str = "policy") -> bool:
-        """Have all nodes drop what an address sends; False for one that is trusted."""
+        """Ban an address on all nodes. Return False if it is trusted or the ban was not added."""
         source = source_of(address)
         if not 0 < seconds <= LONGEST_S:
             raise ValueError(f"a ban lasts up to {LONGEST_S} seconds, not {seconds}")
@@ -65,17 +65,17 @@ class Bans:
         if shared is not None:
             is_known = shared.get(name) is not None
             shared.set(name, reason, seconds)
-            if is_known:  # as one of a list that is read again and again
+            if is_known:  # already banned, e.g. from a blocklist that is reread periodically
                 return self._sources.keep_out(source, now_ms + int(1_000 * seconds), now_ms)
         return self._ban(source, seconds, now_ms, reason=reason)
 
     def lift(self, source: int) -> bool:
-        """End a ban; False when there is none."""
+        """Remove the ban on a source. Return False if the source was not banned."""
         is_shared = self._shared is not None and self._shared.remove(source_text(source))
         return self._sources.lift(source, monotonic_ms()) or is_shared
 
     def note_wrong_password(self, address: str) -> None:
-        """Count one, and ban who has sent too many within a minute, at whichever nodes."""
+        """Count a wrong password; ban the address after too many per minute, cluster-wide."""
         if not self._wrong_passwords or self._shared is None:
             return
         source = source_of(address)
@@ -89,7 +89,7 @@ class Bans:
     def _ban(self, source: int, seconds: float, now_ms: int, **why: object) -> bool:
         name = source_text(source).encode()
         banned_ms = int(seconds * 1_000)
-        # First, for the next one does it again if this process is killed here.
+        # Record the event first: if this process is killed here, the next one repeats the ban.
         self._log.keep(Event(EventKind.BANNED, wall_ms(), name, source=name, duration_ms=banned_ms))
         if not self._sources.keep_out(source, now_ms + banned_ms, now_ms):
             return False
@@ -99,7 +99,7 @@ class Bans:
 
 
 def bans_of(child: Child) -> Bans | None:
-    """Who decides, with the table that all nodes share; None where the guard is off."""
+    """Create the `Bans` object for a process, or return None if the flood guard is off."""
     settings, sources = child.config.flood, child.tables.sources
     if sources is None:
         return None

@@ -1,4 +1,4 @@
-"""What every process below the supervisor is made of: its kind, its share of all, how it runs."""
+"""Common framework of the supervisor's child processes: role, shared state, main entry."""
 
 from __future__ import annotations
 
@@ -35,21 +35,21 @@ from pathlib import Path
 from setproctitle import setproctitle
 
 BOOT_DEADLINE_S: Final = 30.0  # from the fork to the first heartbeat
-REST_S: Final = 2.0  # between two heartbeats while there is nothing to do
+REST_S: Final = 2.0  # heartbeat interval of an idle process
 
 
 class ExitCode(enum.IntEnum):
-    """What a process says by its exit status."""
+    """Exit status of a child process, interpreted by the supervisor."""
 
-    OK = 0  # it was asked to stop, and did
-    CRASHED = 1  # an exception nobody expected; the log has it
-    BOOT_FAILED = 3  # it could not begin its work
-    CONFIG_ERROR = 4  # it could not begin, and cannot with this configuration
+    OK = 0  # stopped on request
+    CRASHED = 1  # unexpected exception; see the log
+    BOOT_FAILED = 3  # failed to start
+    CONFIG_ERROR = 4  # cannot start with this configuration
     SHM_CORRUPT = 5  # a shared file cannot be used
 
 
 class Child:
-    """What a child's `run(child) -> int` gets; made in the child itself, after the fork."""
+    """Context passed to a child process's `run(child) -> int`; created after the fork."""
 
     __slots__ = (
         "_beat",
@@ -86,30 +86,33 @@ class Child:
 
     config: Config
     role: str
-    index: int  # of a worker: its place (proxy/shm/worker_table.py)
-    first: bool  # of the children of its role that began together
+    index: int  # for a worker, its index in the worker table (proxy/shm/worker_table.py)
+    first: bool  # first of the children of this role that were started together
     slot: int  # row in tables.slots
-    neighbours: list[list[int]]  # per listener, another worker's, to read when it does not wake
+    # per listener, another worker's sockets, read if that worker stalls
+    neighbours: list[list[int]]
     sockets: list[list[int]]  # per listener, the descriptors this child reads and sends by
     listeners: list[Address]
-    predecessors: dict[int, tuple[int, ...]]  # by place: its number of each of `listeners`, or -1
-    inbox_eventfds: list[int]  # one per place of a worker
+    # by worker index: its number for each of `listeners`, or -1
+    predecessors: dict[int, tuple[int, ...]]
+    inbox_eventfds: list[int]  # one per worker index
     reader_eventfds: list[int]  # one per reader of the change ring
     readers: Readers  # to be woken after a change, before this process sleeps
-    bell: int  # an eventfd: whoever sleeps for long has to look around (wakeups.py)
-    beaten_at: float  # when this child's predecessor gave its last sign of life; 0: there was none
+    bell: int  # eventfd that wakes this process from a long sleep (wakeups.py)
+    beaten_at: float  # time of the previous process's last heartbeat; 0 if there was none
     tables: Tables
-    stop_fd: int  # readable: stop; to a worker: there are orders
+    stop_fd: int  # readable when the process must stop, or when a worker has new commands
     parent_fd: int  # end of file: the supervisor is gone
     secret: bytes
     log: Log
-    clusterer: Mailbox | None  # of the process that tells other nodes
-    lookups: Mailbox | None  # of the process that asks web servers
-    streams: StreamTables | None  # the way to connections, where there are any
+    clusterer: Mailbox | None  # mailbox of the cluster replication process
+    lookups: Mailbox | None  # mailbox of the HTTP lookup process
+    # tables shared with the streams (TCP/TLS/WebSocket) processes, if any
+    streams: StreamTables | None
     page: LogLevels  # log levels
-    board: RevisionBoard  # of revisions: what a reload offers
+    board: RevisionBoard  # shared state through which a reload offers a configuration revision
     script: bytes  # the policy, compiled
-    prepare: Prepare  # for another revision: its run() may put its own here
+    prepare: Prepare  # prepares for a new configuration revision; run() may replace it
 
     def __init__(self, ready: Callable[[], object], **values: object) -> None:
         for name, value in values.items():
@@ -124,11 +127,11 @@ class Child:
         self.log.keep_by(self.tables.events, count_lost)
 
     def step_aside(self) -> None:
-        """In a fork that answers one question: signs of life and reloads are its parent's."""
+        """Disable heartbeats and reloads in a fork that only serves one request for its parent."""
         self._stands_aside = True
 
     def beat(self) -> None:
-        """Say that this process is alive; the first time, that it is up."""
+        """Update the heartbeat and apply any pending reload; the first call reports readiness."""
         if self._stands_aside:
             return
         self.breathe()
@@ -138,50 +141,53 @@ class Child:
         self._taker.look(self)
 
     def breathe(self) -> None:
-        """The same in the midst of work that no reload may come into."""
+        """Update the heartbeat without applying a pending reload."""
         self._beat(self.slot, time.monotonic_ns() // 1_000_000)
 
     def pause(self) -> None:
-        """Between two stretches of long work: alive, and after whoever waits for the processor."""
+        """Update the heartbeat and yield the CPU between two chunks of long-running work."""
         self.beat()
         yield_cpu()
 
     @property
     def rest_s(self) -> float:
-        """The longest sleep of a process that the bell wakes when there is something to do."""
+        """Maximum sleep, in seconds, of an idle process that is woken by its eventfd."""
         return min(REST_S, self.config.workers.hang_seconds / 4)
 
     @property
     def up(self) -> bool:
-        """Whether the first heartbeat has been given."""
+        """True once the process has sent its first heartbeat."""
         return self._ready is None
 
 
 @dataclass(frozen=True, slots=True)
 class ChildSpec:
-    """A kind of process: one row of the table."""
+    """Definition of one child process role: entry point, count and shutdown timing."""
 
     role: str
-    target: Callable[[Child], int] | str  # or the module that has it, as `run`
+    target: Callable[[Child], int] | str  # or the name of a module with a `run` function
     count: int = 1
     reads_sockets: bool = False
     grace_s: float = 5.0
-    last_work_s: float = 0.0  # that it may take besides, where an upgrade replaces it
-    is_awaited: bool = False  # by the workers: it begins before them
+    last_work_s: float = 0.0  # extra time to finish its work when an upgrade replaces it
+    is_awaited: bool = False  # started before the workers, which wait for it
 
     def load(self) -> Callable[[Child], int]:
-        """What it runs. Who loads it before a fork shares it with the child."""
+        """Import and return the entry point. Importing before the fork shares it with the child."""
         return load_run(self.target) if isinstance(self.target, str) else self.target
 
     def title(self, index: int) -> str:
-        """How process lists name child `index`."""
+        """Return the process title of child `index`, as shown by `ps`."""
         return (
             self.role if self.count == 1 and not self.reads_sockets else f"{self.role} {index + 1}"
         )
 
 
 def load_run(module: str, name: str = "run") -> Callable[[Child], int]:
-    """A function of a module. What is loaded with it stays, so nobody looks for garbage in it."""
+    """Import a module and return one of its functions.
+
+    The imported objects are permanent, so they are frozen out of garbage collection.
+    """
     if module not in sys.modules:
         gc.disable()
         try:
@@ -213,27 +219,29 @@ def run_target(child: Child, spec: ChildSpec) -> int:
 
 
 Commit = Callable[[], None]
-# Of a child as it would be; it changes nothing yet. None: it needs time, and is asked again.
+# Prepares for a new revision, given a Child with the new configuration, without changing anything.
+# Returns None if it needs more time; it is then called again.
 Prepare = Callable[["Child"], Commit | None]
 
 
 class RevisionFollower:
-    """One process's part: looks at each heartbeat whether there is something to take over."""
+    """Per-process side of a reload: polls for a new configuration revision on each heartbeat."""
 
     def __init__(self, board: RevisionBoard, row: int) -> None:
         self._board = board
         self._row = row
         self._seen = board.settled
-        self._is_open = False  # whether the offer is neither taken nor withdrawn
+        self._is_open = False  # the offered revision is neither applied nor withdrawn yet
         self._candidate: Child | None = None
         self._commit: Commit | None = None
         board.set_active(row, board.holds)
 
     def look(self, child: Child) -> None:
-        """Make ready for a new offer; take over the one that has come to hold."""
+        """Prepare for a newly offered configuration revision, and apply it once it is committed."""
         board = self._board
         if board.offered != self._seen:
-            if self._commit is not None and board.holds == self._seen:  # since it looked last
+            # committed since the last poll
+            if self._commit is not None and board.holds == self._seen:
                 self._take(child, self._commit)
             self._seen, self._is_open = board.offered, True
             self._candidate = self._commit = None
@@ -270,10 +278,10 @@ class RevisionFollower:
 
 
 def nothing_to_prepare(child: Child) -> Commit:
-    """What a process does that looks its settings up whenever it needs them."""
+    """Return a no-op commit function, for processes that read their settings on demand."""
     return lambda: None
 
 
 def set_title(role: str, config: Path) -> None:
-    """Name this process by its role and its server by the configuration file."""
+    """Set the process title to the role and the path of the configuration file."""
     setproctitle(f"sipherd: {role} ({config})")

@@ -1,4 +1,4 @@
-"""The last 24 hours in a few numbers, as the timekeeper keeps them for the status page."""
+"""Metric samples of the last 24 hours, stored by the timekeeper for the status page."""
 
 from __future__ import annotations
 
@@ -9,11 +9,11 @@ import orjson
 
 STEP_S: Final = 300
 DAY_S: Final = 24 * 3_600
-Sample = list[int]  # since which second; calls and phones at its end, failures meanwhile
+Sample = list[int]  # start time (s); calls and registered phones at the end; failures during it
 
 
 def samples_in(path: Path) -> list[Sample]:
-    """What was kept; nothing of a file that is none."""
+    """Load the stored samples; return an empty list if the file is missing or invalid."""
     try:
         found = orjson.loads(path.read_bytes())
         return [[int(number) for number in each][:4] for each in found if len(each) >= 4]

@@ -1,4 +1,4 @@
-"""What a process does with dialogs, as the configuration wants it."""
+"""Set-up of dialog tracking in a process, from the configuration."""
 
 from __future__ import annotations
 
@@ -24,11 +24,11 @@ from workers.settings.cluster_rules import dividing_places
 from workers.settings.storage import DialogSettings
 from workers.tables.dialogs import intervals_of
 
-SETUP_MARGIN_S: Final = 120  # beyond timer C: the patience after a CANCEL, and time to spare
+SETUP_MARGIN_S: Final = 120  # added to Timer C: the wait after a CANCEL, plus a margin
 
 
 def tracker_of(child: Child, clock: HybridClock) -> Tracker | None:
-    """What a process does with dialogs; None where calls are not tracked."""
+    """Create the dialog tracker for a process, or return None if dialog tracking is off."""
     table, members = child.tables.dialogs, child.tables.profiles
     if table is None or members is None:
         return None
@@ -41,14 +41,14 @@ def tracker_of(child: Child, clock: HybridClock) -> Tracker | None:
 
 
 def subscriptions_of(child: Child, clock: HybridClock) -> Subscriptions:
-    """Who watches calls, where they are tracked."""
+    """Create the store of dialog event (BLF) subscriptions; requires dialog tracking."""
     table, config = child.tables.subscriptions, child.config
     assert table is not None
     return Subscriptions(table, clock, config.node.id, config.dialog.sharing_tag.encode())
 
 
 def dialog_rules_of(child: Child) -> DialogRules:
-    """What this child's configuration says about dialogs."""
+    """Build the dialog tracking rules from a child process's configuration."""
     config = child.config
     nodes = config.replicates("dialogs"), config.cluster.anycast
     return rules_from(config.dialog, config.node.id, config.limits.timer_c_seconds, *nodes)
@@ -61,7 +61,7 @@ def rules_from(
     replicated: bool = False,
     anycast: bool = False,
 ) -> DialogRules:
-    """What the configuration says about dialogs."""
+    """Build `DialogRules` from the dialog settings, the node ID and Timer C."""
     return DialogRules(
         node=node,
         automatic=settings.automatic,
@@ -77,17 +77,17 @@ def rules_from(
 
 
 class StateLog:
-    """Tells the log of each step of a call, with the fields of OpenSIPS' E_DLG_STATE_CHANGED."""
+    """Logs dialog state changes with the fields of OpenSIPS' E_DLG_STATE_CHANGED event."""
 
     def __init__(self, log: Log) -> None:
         self._log = log
 
     def attend(self, tracker: Tracker) -> None:
-        """Listen as long as lines of level debug are written; asked once a second."""
+        """Attach to the tracker only while debug logging is enabled; called once a second."""
         tracker.store.watcher = self.tell if self._log.enabled("debug") else None
 
     def tell(self, key: bytes, before: int, payload: bytes) -> None:
-        """A dialog has changed its state."""
+        """Log a dialog state change at debug level."""
         record = decode(key, payload)
         self._log.debug(
             "dialog state changed",
@@ -102,7 +102,7 @@ class StateLog:
 
 
 def track_calls(child: Child, worker: WorkerContext) -> StateLog:
-    """Let a worker track calls, and see to them when it is told that something is due."""
+    """Enable dialog tracking in a worker and register its internal message handlers."""
     tracker = tracker_of(child, worker.clock)
     track(worker, tracker)
     if tracker is not None:

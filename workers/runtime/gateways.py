@@ -1,7 +1,7 @@
-"""The gateways of this node: those of [gateways], and those that stand in the database's tables.
+"""This node's gateways, loaded from `[gateways]` sections and from database tables.
 
-Whoever needs them - workers, the timekeeper, commands - makes them from the same two sources, and
-finds what is known of each in the shared table.
+Workers, the timekeeper and control commands all build them from the same two sources, and read each
+gateway's state from the shared table.
 """
 
 from __future__ import annotations
@@ -31,16 +31,16 @@ if TYPE_CHECKING:
     from proxy.core.context import WorkerContext
     from proxy.features.gateways.failover import Gateways
 
-DISPATCHER: Final = "dispatcher"  # the table whose priority only says who follows
-ROUTING: Final = "dr_gateways"  # the table whose gateways have rules
-WHOLE: Final = {ROUTING, "registrant"}  # tables that are one set
-# What a section and the record of a gateway have by the same name.
+DISPATCHER: Final = "dispatcher"  # table whose priority only sets the failover order
+ROUTING: Final = "dr_gateways"  # table whose gateways are selected by routing rules
+WHOLE: Final = {ROUTING, "registrant"}  # tables that form a single gateway set
+# Fields that have the same name in `GatewaySettings` and `GatewayEntry`.
 ALIKE: Final = settings.GatewaySettings.model_fields.keys() & {*GatewayEntry._fields}
 
 
 @dataclass(frozen=True, slots=True)
 class Group:
-    """One set as it is published; `table` and `number` say where it stands in a database."""
+    """Definition of a gateway set; `table` and `number` locate it in the database."""
 
     order: str
     probe: int
@@ -54,12 +54,12 @@ Groups = dict[str, Group]
 
 
 def book_file(folder: Path, generation: int) -> Path:
-    """What was read from the tables the n-th time."""
+    """Return the path of the gateway table snapshot with the given generation number."""
     return folder / f"gateways-{generation}.book"
 
 
 class GatewaySource:
-    """Where one process finds the gateways; `groups` as they were when it looked last."""
+    """Per-process view of the gateway sets from the configuration and the database snapshot."""
 
     def __init__(self, folder: Path, table: GatewayTable) -> None:
         self._folder = folder
@@ -71,7 +71,7 @@ class GatewaySource:
         self.groups: Groups = {}
 
     def look(self, sets: Mapping[str, settings.GatewaySetSettings]) -> bool:
-        """Look at both sources; True when anything in them is new."""
+        """Reload `groups` if the configuration or the snapshot changed; return True if so."""
         generation = self._table.generation
         if is_same(sets, self._sets):
             self._sets = sets
@@ -81,7 +81,7 @@ class GatewaySource:
             try:
                 path = book_file(self._folder, generation)
                 self.book = RouteBook(Arena.join(str(path)))
-            except ShmError:  # its writer is just being replaced, or has written the next one
+            except ShmError:  # the writer is restarting, or has already written the next snapshot
                 if sets is self._sets:
                     return False
             else:
@@ -93,7 +93,7 @@ class GatewaySource:
 
     @property
     def carriers(self) -> list[GatewayEntry]:
-        """What stands in dr_carriers, by name and whether it is enabled there."""
+        """The carriers in dr_carriers, each with its name and enabled flag."""
         read = self.read.get("carriers", {})
         return [carrier_entry(name, Carrier(*each).enabled) for name, each in read.items()]
 
@@ -102,16 +102,16 @@ def is_same(
     sets: Mapping[str, settings.GatewaySetSettings],
     others: Mapping[str, settings.GatewaySetSettings] | None,
 ) -> bool:
-    """Whether two configurations have the same gateways, in the same order."""
+    """Return True if two configurations have the same gateways in the same order."""
     return sets is others or (
         sets == others and all([*each.members] == [*others[n].members] for n, each in sets.items())
     )
 
 
 def groups_of(sets: Mapping[str, settings.GatewaySetSettings], read: Mapping[str, Any]) -> Groups:
-    """The sets of the configuration, and those that its tables have come to.
+    """Build the gateway sets from the configuration and the rows read from database tables.
 
-    What any section says of an account at a gateway holds for this in all sets.
+    Account settings given for a gateway in any section apply to that gateway in all sets.
     """
     groups: Groups = {}
     later = read.get("later", {})
@@ -126,7 +126,7 @@ def groups_of(sets: Mapping[str, settings.GatewaySetSettings], read: Mapping[str
             continue
         numbered = read.get("groups", {}).get(title, {})
         if read and each.table in WHOLE:
-            numbered = numbered or {0: []}  # an empty table is there as well
+            numbered = numbered or {0: []}  # an empty table still yields a set
         for number, rows in numbered.items():
             name = title if each.table in WHOLE else f"{title}:{number}"
             members = [
@@ -140,14 +140,14 @@ def groups_of(sets: Mapping[str, settings.GatewaySetSettings], read: Mapping[str
 
 
 def account_of(entry: GatewayEntry) -> dict[str, str]:
-    """What a section says of us at a gateway, wherever that stands."""
+    """Return a gateway's configured account fields, which apply in every set it is in."""
     said = {*ACCOUNT} - {"uri", "socket"} if entry.username else ()
     named = ("our_name",) if entry.our_name else ()
     return {each: getattr(entry, each) for each in (*said, *named)}
 
 
 def entry_of(name: str, member: settings.GatewaySettings) -> GatewayEntry:
-    """A member that stands in the configuration."""
+    """Build a `GatewayEntry` from a gateway defined in the configuration file."""
     user, uri = member.username, parse_uri(member.uri.encode())
     at_gateway = "sip:" + f"{user}@" * bool(user) + uri.host.decode()
     aor = member.aor or (f"sip:{user}" if "@" in user else at_gateway)
@@ -162,7 +162,7 @@ def entry_of(name: str, member: settings.GatewaySettings) -> GatewayEntry:
 
 
 def contact_by_name(aor: str, our_name: str, gateway: Uri) -> str:
-    """Where a gateway is to call us that knows us by a name; nothing for others."""
+    """Return the Contact URI for a gateway that knows this server as `our_name`, else ""."""
     if not our_name:
         return ""
     way = "tls" if gateway.scheme == b"sips" else gateway.transport.decode()
@@ -171,13 +171,13 @@ def contact_by_name(aor: str, our_name: str, gateway: Uri) -> str:
 
 
 def domain_of(aor: str) -> str:
-    """The URI of the domain that an address of record belongs to (RFC 3261 §10.2)."""
+    """Return the URI of the domain of an address of record (RFC 3261 §10.2)."""
     scheme, _, rest = aor.partition(":")
     return f"{scheme}:{rest.rpartition('@')[2].partition(';')[0]}"
 
 
 def entries(groups: Groups) -> Iterator[GatewayEntry]:
-    """Every gateway once."""
+    """Yield each gateway of all sets once."""
     seen = set()
     for group in groups.values():
         for entry in group.members:
@@ -189,15 +189,15 @@ def entries(groups: Groups) -> Iterator[GatewayEntry]:
 def gateways_from(
     source: GatewaySource, table: GatewayTable, uniform: Callable[[], float] = random.random
 ) -> Gateways:
-    """What a worker's policies can bring requests to."""
+    """Build the `Gateways` object that a worker's policy routes requests to."""
     from proxy.features.gateways.failover import (
-        Gateways,  # with all of routing, which only workers load
+        Gateways,  # imports all of routing, which only workers load
     )
 
     now = int(time.time())
     made: dict[
         tuple[GatewayEntry, bool], Gateway
-    ] = {}  # one name may have a prefix in one set only
+    ] = {}  # the same gateway may have a prefix in one set only
     sets = {}
     router = None
     for title, group in source.groups.items():
@@ -225,7 +225,7 @@ def gateways_from(
 def router_from(
     book: RouteBook, read: Mapping[str, Any], members: list[Gateway], table: GatewayTable
 ) -> Router:
-    """The rules of dr_rules over the gateways of dr_gateways."""
+    """Build the router that applies the dr_rules rules to the dr_gateways gateways."""
     carriers = {name: Carrier(*each) for name, each in read["carriers"].items()}
     now, rows = int(time.time()), {}
     for name in carriers:
@@ -240,24 +240,24 @@ def router_from(
 
 
 def carrier_entry(name: str, enabled: bool) -> GatewayEntry:
-    """A carrier of dr_carriers as something that its operator switches on and off."""
+    """Return a `GatewayEntry` for a dr_carriers carrier, so that it can be disabled."""
     return GatewayEntry(f"#{name}", "", enabled)
 
 
 def rules_from(value: bytes) -> list[Rule]:
-    """The rules of one group and prefix as they stand in the book."""
+    """Decode the routing rules of one group and prefix from the snapshot."""
     return [Rule(*each) for each in orjson.loads(value)]
 
 
 def take_names(worker: WorkerContext, groups: Groups) -> None:
-    """Let a worker answer to the names by which gateways know us."""
+    """Make a worker treat the host names by which gateways know this server as local."""
     members = (entry for group in groups.values() for entry in group.members)
     worker.identity.add_names({each.our_name.encode() for each in members if each.our_name})
     worker.registrar.rules.domains.add_hosts([host for host, _ in worker.identity.names])
 
 
 def switch(source: GatewaySource, table: GatewayTable, known: Destinations | None) -> None:
-    """Let those gateways and carriers get nothing that their operator has switched off."""
+    """Update the disabled flag of every gateway and carrier in the shared table."""
     for entry in (*entries(source.groups), *source.carriers):
         row = table.find(entry.name.encode())
         if row >= 0:
@@ -265,9 +265,9 @@ def switch(source: GatewaySource, table: GatewayTable, known: Destinations | Non
 
 
 def is_wanted(entry: GatewayEntry, known: Destinations | None) -> bool:
-    """Whether an operator wants a gateway to be used: by a command, or where it is described.
+    """Return True if a gateway is enabled, by its definition or by an operator command.
 
-    A command holds until the description says something else than it said at the time.
+    A command's override lasts until the `enabled` value in the definition changes.
     """
     found = None if known is None else known.look(WANTED, entry.name.encode())
     if found is None or len(found.payload) != 2 or found.payload[1] != entry.enabled:
@@ -278,9 +278,10 @@ def is_wanted(entry: GatewayEntry, known: Destinations | None) -> bool:
 def overtaken(
     source: GatewaySource, known: Destinations, before: set[Fact], now_ms: int
 ) -> set[Fact]:
-    """The commands that a description has overtaken; those `before` do not come back with it.
+    """Return the enable/disable overrides that a changed gateway definition has superseded.
 
-    They are not forgotten earlier, for other nodes may still have the old description.
+    An override in `before` is deleted if its definition changes back, so that it does not apply
+    again. It is not deleted earlier because other nodes may still have the old definition.
     """
     commands = {each.about[-1]: each for each in known.all(WANTED) if len(each.payload) == 2}
     found = set()
@@ -294,7 +295,7 @@ def overtaken(
 
 
 def want(entry: GatewayEntry, enabled: bool, known: Destinations, now_ms: int) -> None:
-    """Remember what an operator wants, on all nodes."""
+    """Store an operator's enable/disable override for a gateway, cluster-wide."""
     if enabled == entry.enabled:
         known.forget(WANTED, entry.name.encode(), now_ms)
     else:

@@ -1,7 +1,7 @@
-"""What other processes of a node tell a worker, by way of the worker's inbox.
+"""Messages that other processes of a node send to a worker through its inbox.
 
-A message is a byte that says which it is, and what that one needs. A full inbox loses it, as it
-loses datagrams, so whoever sends one must be able to do without or to repeat it.
+A message is a type byte followed by a payload. A full inbox drops messages, as it drops datagrams,
+so the sender must tolerate the loss or retry.
 """
 
 from __future__ import annotations
@@ -19,38 +19,38 @@ from workers.runtime.child import Child
 from workers.runtime.mailbox import Mailbox
 from workers.tables.shared_files import inbox_file, kept_file
 
-CLUSTERER: Final = 0xFFFF  # in a worker's place
+CLUSTERER: Final = 0xFFFF  # pseudo worker index that addresses the clusterer
 KEPT: Final = 10_000
-KEPT_SECONDS: Final = 2.0  # by then nobody waits for it
+KEPT_SECONDS: Final = 2.0  # after this, the message is no longer awaited
 
 
 class InternalMessage(enum.IntEnum):
-    """Which message it is: the key into `WorkerContext.internal_messages`."""
+    """Type of an internal message: the key into `WorkerContext.internal_messages`."""
 
-    HTTP_ANSWER = 8  # to a look-up of a policy (proxy/features/lookups/http_lookup.py)
+    HTTP_ANSWER = 8  # result of a policy's HTTP lookup
     DURABLE = 1  # the database has what was committed up to ring.done(READER_STORAGE)
-    ANSWER = 2  # a part of what the storage process was asked for (proxy/storage/queries.py)
-    CREDENTIALS = 3  # what the database has said: a state and the key of the question
-    RELOAD_LIST = 4  # read a list of the database anew: its number
-    ORDER = 6  # of an operator to the clusterer: JSON
-    UNSENT = 9  # a request whose connection is gone, or never came about
-    PROBE = 10  # ask a gateway whether it is alive: a Call-ID and its name
-    REGISTER = 13  # register at a carrier: JSON (11 was the same without a login)
-    PONGS = 12  # answers to NAT pings that came to another worker: their numbers
-    ROWS = 20  # for a node, or all: what the storage process says of provisioned rows
-    NOTIFY = 14  # tell somebody what has become of the calls he watches (subscriptions/notice.py)
-    GREEDY = 30  # who watches too many users to be given another: their names
+    ANSWER = 2  # part of a storage query result
+    CREDENTIALS = 3  # result of a credentials query: a state and the query key
+    RELOAD_LIST = 4  # reload a list from the database; payload: its number
+    ORDER = 6  # operator command for the clusterer, as JSON
+    UNSENT = 9  # a request whose connection was closed or never established
+    PROBE = 10  # send an OPTIONS ping to a gateway: a Call-ID and its name
+    REGISTER = 13  # register with a carrier, as JSON (11 was this without credentials)
+    PONGS = 12  # numbers of NAT keepalive responses that another worker received
+    ROWS = 20  # provisioned rows from the storage process, for one node or all
+    NOTIFY = 14  # send a dialog event NOTIFY to a subscriber
+    GREEDY = 30  # names of subscribers that have reached their limit of watched users
     EVENT = 21  # for the history of other nodes (proxy/shm/history.py)
     AUTH_DROP = 24  # cached credentials that other nodes must drop (workers/runtime/user_cache.py)
-    TRACES = 25  # somebody has begun to trace, or has ended it: look at the tracer's page
-    DIALOG = 5  # look at the dialog of this key: something is due in it
-    RING_TOO = RING_TOO_MESSAGE  # a phone takes a call (proxy/features/pickup/call_pickup.py)
-    LOOK = LOOK_MESSAGE  # as DIALOG, from a worker (proxy/features/b2bua)
-    ASK = 15  # ask both sides of the dialog of this key whether there is still a call
+    TRACES = 25  # tracing was started or stopped: reread the tracer's shared page
+    DIALOG = 5  # a timer is due in the dialog with this key
+    RING_TOO = RING_TOO_MESSAGE  # call pickup: add a branch to a ringing call
+    LOOK = LOOK_MESSAGE  # like DIALOG, but sent by another worker for bridged legs
+    ASK = 15  # ping both legs of the dialog with this key
 
 
 def send_internal(child: Child, worker: int, message: int, data: bytes) -> bool:
-    """Tell the worker in a place, or the CLUSTERER; False when its inbox is full."""
+    """Send a message to a worker, by index, or to `CLUSTERER`; False if the inbox is full."""
     if worker == CLUSTERER:
         mailbox = child.clusterer
         if mailbox is None:
@@ -61,7 +61,7 @@ def send_internal(child: Child, worker: int, message: int, data: bytes) -> bool:
 
 
 def inbox_of(child: Child, place: int) -> Inbox:
-    """The inbox of a place; its file is mapped when it has come after this process."""
+    """Return a worker's inbox, mapping its file if it was created after this process."""
     inboxes = child.tables.inboxes
     inbox = inboxes[place]
     if inbox is None:
@@ -71,7 +71,7 @@ def inbox_of(child: Child, place: int) -> Inbox:
 
 
 def kept_of(child: Child, place: int) -> DrainingCalls:
-    """The calls that the worker in a place keeps; mapped as its inbox is."""
+    """Return the set of calls that a draining worker still owns, mapping it on first use."""
     kept = child.tables.kept[place]
     if kept is None:
         path = child.config.node.runtime_dir / kept_file(place)
@@ -80,7 +80,7 @@ def kept_of(child: Child, place: int) -> DrainingCalls:
 
 
 def owner_of(child: Child, call: int) -> int:
-    """The place of the worker that a Call-ID's hash belongs to: who keeps it, or who owns it."""
+    """Return the index of the worker that owns a Call-ID hash; a draining worker comes first."""
     tables = child.tables
     for place in tables.places.draining():
         if kept_of(child, place).has(call):
@@ -89,21 +89,21 @@ def owner_of(child: Child, call: int) -> int:
 
 
 def send_to_owner(child: Child, call_id: bytes, message: int, data: bytes) -> bool:
-    """Tell the worker that a Call-ID belongs to."""
+    """Send an internal message to the worker that owns a Call-ID; False if its inbox is full."""
     return send_internal(child, owner_of(child, hash_call_id(call_id)), message, data)
 
 
 def tell_workers(child: Child, message: int, data: bytes) -> None:
-    """Tell every worker that serves calls."""
+    """Send an internal message to every worker that handles calls."""
     for place in child.tables.places.at_work():
         send_internal(child, place, message, data)
 
 
 class Deliveries:
-    """Messages of a process that may be late: sent again while a worker's inbox is full or busy.
+    """Sends internal messages, retrying while a worker's inbox is full or locked.
 
-    An inbox is busy when whoever holds its lock is not given the processor; on a machine with
-    too much to do that takes longer than a push may wait.
+    An inbox stays locked while the lock holder is descheduled; on an overloaded machine that can
+    last longer than a push to the inbox may wait.
     """
 
     def __init__(self, child: Child) -> None:
@@ -111,12 +111,12 @@ class Deliveries:
         self.kept: deque[tuple[float, int, int, bytes]] = deque(maxlen=KEPT)
 
     def send(self, worker: int, message: int, data: bytes) -> None:
-        """Tell a worker, after what has been kept."""
+        """Send a message to a worker, or queue it if that fails or older messages are queued."""
         if self.kept or not send_internal(self.child, worker, message, data):
             self.kept.append((time.monotonic() + KEPT_SECONDS, worker, message, data))
 
     def repeat(self, now: float) -> None:
-        """Try again what could not be sent, each worker's in its order."""
+        """Retry the queued messages, preserving the order per worker."""
         stuck: set[int] = set()
         for _ in range(len(self.kept)):
             until, worker, message, data = self.kept.popleft()

@@ -1,7 +1,7 @@
-"""One page without a name that all processes of a node share: the log level of each.
+"""Per-process log levels in an anonymous memory page shared by all processes of a node.
 
-It is mapped by the supervisor before the first fork. A level is one byte, and a reader that sees
-the old one a moment longer loses nothing, so there is no lock.
+The supervisor maps it before the first fork. A level is one byte and a briefly stale value is
+harmless, so there is no lock.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from typing import Final
 
 from proxy.shm.worker_table import PLACES
 
-FIRST_WORKER_ROW: Final = 16  # place 0 of the workers; before it those who are none
+FIRST_WORKER_ROW: Final = 16  # row of worker 0; earlier rows belong to the other processes
 ROWS: Final = FIRST_WORKER_ROW + PLACES  # processes of one node
 LEVELS: Final = {"error": -1, "warning": 1, "notice": 2, "info": 3, "debug": 4}  # OpenSIPS' numbers
 _SHIFT: Final = 8  # levels are stored as unsigned bytes
@@ -28,7 +28,7 @@ class LogLevels:
             self.set_level(LEVELS[level])
 
     def set_level(self, level: int, row: int | None = None) -> None:
-        """Log up to `level` in process `row`, or in all of them."""
+        """Set the log level of process `row`, or of all processes if `row` is None."""
         for each in range(ROWS) if row is None else (row,):
             self.levels[each] = level + _SHIFT
 
@@ -38,12 +38,12 @@ class LogLevels:
 
 
 def shared_bytes(size: int) -> int:
-    """The descriptor of memory without a name: children map it, and so can another program."""
+    """Create anonymous shared memory (memfd) that children or a new program can map."""
     fd = os.memfd_create("sipherd", os.MFD_CLOEXEC)
     os.truncate(fd, size)
     return fd
 
 
 def threshold(level: str) -> int:
-    """The stored byte from which on lines of `level` are written."""
+    """Return the lowest stored level byte at which lines of `level` are logged."""
     return LEVELS[level] + _SHIFT

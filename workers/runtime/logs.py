@@ -1,8 +1,8 @@
-"""Log lines: one per event, text or JSON, limited per cause, never waited for.
+"""Non-blocking logging: one line per event, text or JSON, rate-limited per event.
 
-A process writes its lines into a pipe that never blocks; the supervisor alone passes them on to
-stderr or a file. A full pipe costs the line, which is counted, and a slow disk or terminal costs
-the packet path nothing.
+A process writes its lines to a non-blocking pipe; only the supervisor copies them to stderr or a
+file. If the pipe is full the line is dropped and counted, so a slow disk or terminal never delays
+the packet path.
 """
 
 from __future__ import annotations
@@ -33,20 +33,22 @@ PERIOD_S: Final = 10.0
 CAUSES: Final = 1_024
 PIPE_BYTES: Final = 1 << 20
 BACKLOG_BYTES: Final = 1 << 20
-# A full disk, or no memory: it may pass, and then the lines of that time are wanted most.
+# Disk full or out of memory: probably temporary, and the lines from that period matter most.
 PASSING: Final = {errno.ENOSPC, errno.EDQUOT, errno.EIO, errno.ENOMEM, errno.ENOBUFS}
 
 Write = Callable[[bytes], bool]
 
 
 class RateLimit:
-    """At most `BURST` lines per cause and period, and how many were held back."""
+    """Log rate limiter: allows `BURST` lines per cause and period, and counts the rest."""
 
     def __init__(self) -> None:
         self._causes: dict[str, list[float]] = {}
 
     def admit(self, cause: str, now: float) -> int:
-        """How many lines of `cause` were held back before this one; -1 holds this one back too."""
+        """Return -1 to suppress this line, else the number of suppressed lines to report with
+        it.
+        """
         entry = self._causes.get(cause)
         if entry is None:
             if len(self._causes) >= CAUSES:
@@ -66,7 +68,7 @@ class RateLimit:
 
 @dataclass(frozen=True, slots=True)
 class LogStyle:
-    """Whose lines, and how they look."""
+    """Process name, log level row and output format of a logger."""
 
     process: str
     row: int
@@ -74,7 +76,7 @@ class LogStyle:
 
 
 class Log:
-    """What a process says. `event` is a constant phrase and the cause that lines are limited by."""
+    """A process's logger. `event` is a constant phrase and also the rate-limiting key."""
 
     def __init__(self, style: LogStyle, page: LogLevels, write: Write) -> None:
         self.style = style
@@ -86,19 +88,19 @@ class Log:
         self._events: Inbox | None = None
         self._count_lost: Callable[[], object] = int
 
-    # -- what is remembered -----------------------------------------------------------------------
+    # -- event history ----------------------------------------------------------------------------
 
     def keep_by(self, events: Inbox | None, count_lost: Callable[[], object]) -> None:
-        """Where what `keep` is given goes; None: nobody wants it."""
+        """Set the inbox that receives events from `keep`; None disables the event history."""
         self._events, self._count_lost = events, count_lost
 
     @property
     def remembers(self) -> bool:
-        """Whether there is a history: ask before composing an event."""
+        """True if the event history is enabled; check this before building an event."""
         return self._events is not None
 
     def keep(self, event: Event) -> None:
-        """Have something remembered in the history, and told to a web server."""
+        """Queue an event for the history and for webhook delivery."""
         if self._events is None:
             return
         message = (0, b"", 0, event.encode())
@@ -108,40 +110,40 @@ class Log:
     # -- lines ------------------------------------------------------------------------------------
 
     def enabled(self, level: str) -> bool:
-        """Whether lines of `level` are written: ask before composing something costly."""
+        """Return True if lines of `level` are logged; check before building a costly line."""
         return self._levels[self.style.row] >= threshold(level)
 
     def debug(self, event: str, **fields: object) -> None:
-        """Say what only a developer wants to know."""
+        """Log at debug level: details for developers."""
         self._emit("debug", event, fields)
 
     def info(self, event: str, **fields: object) -> None:
-        """Say what happened as expected."""
+        """Log at info level: expected events."""
         self._emit("info", event, fields)
 
     def notice(self, event: str, **fields: object) -> None:
-        """Say what an operator should have seen."""
+        """Log at notice level: events that an operator should see."""
         self._emit("notice", event, fields)
 
     def warning(self, event: str, **fields: object) -> None:
-        """Say what needs attention soon."""
+        """Log at warning level: problems that need attention soon."""
         self._emit("warning", event, fields)
 
     def error(self, event: str, **fields: object) -> None:
-        """Say what failed."""
+        """Log at error level: failures."""
         self._emit("error", event, fields)
 
     def callback_failed(self, _loop: object, context: dict[str, Any]) -> None:
-        """Say what went wrong where nobody awaits it: an event loop's exception handler."""
+        """Log an unhandled callback exception; used as the asyncio loop's exception handler."""
         self.error("callback failed", reason=repr(context.get("exception", context["message"])))
 
     def _emit(self, level: str, event: str, fields: dict[str, object]) -> None:
         if not self.enabled(level):
             return
-        try:  # nobody fails because he cannot say what he does
+        try:  # a logging failure must never break the caller
             try:
                 self._say(level, event, fields)
-            except MemoryError:  # it may be there again at once
+            except MemoryError:  # memory may be available again immediately
                 self._say(level, event, fields)
         except (OSError, MemoryError):
             self.dropped += 1
@@ -159,7 +161,7 @@ class Log:
 
 
 def text_line(when: datetime, level: str, who: str, event: str, fields: dict[str, object]) -> bytes:
-    """A line for people: time, level, process, event, key=value."""
+    """Format a human-readable log line: time, level, process, event, key=value."""
     words = [when.isoformat(timespec="milliseconds").replace("+00:00", "Z"), level, f"{who}:"]
     words.append(_plain(event))
     words.extend(f"{key}={_quoted(_shown(value))}" for key, value in fields.items())
@@ -167,7 +169,7 @@ def text_line(when: datetime, level: str, who: str, event: str, fields: dict[str
 
 
 def json_line(when: datetime, level: str, who: str, event: str, fields: dict[str, object]) -> bytes:
-    """A line for machines: one JSON object."""
+    """Format a log line as one JSON object."""
     process, _, pid = who.rpartition("[")
     head = {
         "time": when.isoformat(timespec="milliseconds").replace("+00:00", "Z"),
@@ -176,7 +178,8 @@ def json_line(when: datetime, level: str, who: str, event: str, fields: dict[str
         "pid": int(pid.rstrip("]")),
         "event": _shown(event),
     }
-    for show in (_json_value, _shortened, _gone):  # an object cut in the middle is no object
+    # shorten the values, because truncated JSON is invalid
+    for show in (_json_value, _shortened, _gone):
         more = {f"{key}_" if key in head else key: show(value) for key, value in fields.items()}
         text = plain_json(orjson.dumps(head | more))
         if len(text) < LINE_BYTES:
@@ -221,12 +224,12 @@ def _quoted(text: str) -> str:
 def _cut(line: bytes) -> bytes:
     if len(line) < LINE_BYTES:
         return line + b"\n"
-    # Between letters: the journal shows no line that is not UTF-8.
+    # Cut at a character boundary: journald does not display invalid UTF-8.
     return line[: LINE_BYTES - 4].decode("utf-8", "ignore").encode() + b"...\n"
 
 
 class LogPipe:
-    """The way of the children's lines to the supervisor."""
+    """Non-blocking pipe that carries the children's log lines to the supervisor."""
 
     def __init__(self, ends: tuple[int, int] | None = None) -> None:
         self.ends = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC) if ends is None else ends
@@ -235,26 +238,26 @@ class LogPipe:
             fcntl.fcntl(self._writer, fcntl.F_SETPIPE_SZ, PIPE_BYTES)
 
     def write(self, line: bytes) -> bool:
-        """Hand `line` over; False when it was lost."""
+        """Write a line to the pipe; return False if it was dropped."""
         try:
             return os.write(self._writer, line) == len(line)
         except OSError:
             return False
 
     def read(self) -> bytes:
-        """What has gathered, up to a pipe full."""
+        """Return the pending log data, at most one pipe buffer."""
         try:
             return os.read(self.reader, PIPE_BYTES)
         except BlockingIOError:
             return b""
 
     def enter_child(self) -> None:
-        """Let go of the reading end."""
+        """Close the read end of the pipe in a newly forked child."""
         os.close(self.reader)
 
 
 class LogSink:
-    """The end of all lines: stderr or a file, written without waiting for it."""
+    """Non-blocking writer to the final log destination: stderr or a file."""
 
     def __init__(self, file: Path | None, backlog: bytes = b"") -> None:
         self._socket: socket.socket | None = None
@@ -267,16 +270,16 @@ class LogSink:
 
     @property
     def waiting(self) -> bool:
-        """Whether lines wait for a slow reader."""
+        """True if lines are buffered because the destination is slow."""
         return bool(self._backlog)
 
     @property
     def backlog(self) -> bytes:
-        """The lines that wait."""
+        """The buffered lines that have not been written yet."""
         return bytes(self._backlog)
 
     def reopen(self) -> str:
-        """Go on in the file that is now called so; why not, if that cannot be."""
+        """Reopen the log file after rotation; return an error message, or "" on success."""
         if self._file is None:
             return ""
         try:
@@ -297,7 +300,7 @@ class LogSink:
         return True
 
     def flush(self) -> None:
-        """Pass on as much as is taken now."""
+        """Write as much of the backlog as the destination accepts without blocking."""
         with contextlib.suppress(BlockingIOError):
             while self._backlog:
                 piece = bytes(self._backlog[:65_536])
@@ -308,7 +311,7 @@ class LogSink:
                 except OSError as error:
                     if error.errno in PASSING:
                         return
-                    taken = len(piece)  # the reader has gone: nobody to tell
+                    taken = len(piece)  # the reader is gone, so the error cannot be reported
                     self.dropped += piece.count(b"\n")
                 del self._backlog[:taken]
 
@@ -323,7 +326,7 @@ def _open_file(file: Path) -> int:
 
 
 def _open_stderr() -> int:
-    """A descriptor of stderr that may be non-blocking without making the terminal's so."""
+    """Open stderr for non-blocking writes without changing the terminal's own flags."""
     mode = os.fstat(2).st_mode
     if stat.S_ISREG(mode) or stat.S_ISSOCK(mode):
         return 2

@@ -1,4 +1,4 @@
-"""A ring in shared memory in which processes leave messages for one of them, and what wakes it."""
+"""A shared-memory message ring with many senders and one reader, woken by an eventfd."""
 
 from __future__ import annotations
 
@@ -14,44 +14,44 @@ from workers.system.wakeups import add_to
 
 @dataclass(frozen=True, slots=True)
 class Mailbox:
-    """The ring, and the eventfd that wakes whoever empties it."""
+    """A shared-memory message ring and the eventfd that wakes its reader."""
 
     inbox: Inbox
     eventfd: int
 
     @classmethod
     def open(cls, size: int) -> Mailbox:
-        """An empty one for this family of processes; `size` is a power of two."""
+        """Create an empty mailbox to share with child processes; `size` must be a power of two."""
         return cls(Inbox.create(None, size), os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC))
 
     @classmethod
     def over(cls, fds: tuple[int, ...], name: str) -> Mailbox:
-        """The one that another program had, by the descriptors of its ring and its eventfd."""
+        """Adopt a mailbox inherited in an upgrade, given its ring and eventfd descriptors."""
         ring, eventfd = fds
         return cls(Inbox.over(Arena.inherit(ring, name)), eventfd)
 
     @property
     def fds(self) -> tuple[int, int]:
-        """What another program needs to go on with it."""
+        """The ring and eventfd descriptors, to hand over in an upgrade."""
         return self.inbox.arena.descriptor, self.eventfd
 
     def put(self, data: bytes) -> bool:
-        """Leave a message; False when there is no room."""
+        """Append a message and wake the reader; return False if the ring is full."""
         outcome = self.inbox.push(INTERNAL_LISTENER, b"", 0, data)
         if outcome == WAKE:
             add_to(self.eventfd)
         return outcome != FULL
 
     def hear(self) -> None:
-        """Let the eventfd be silent until the owner is woken again; not for who waits by edges."""
+        """Reset the eventfd. Not for readers that use edge-triggered polling."""
         with suppress(BlockingIOError):
             os.eventfd_read(self.eventfd)
 
     def take(self, limit: int) -> list[bytes]:
-        """Up to `limit` messages; the owner's alone."""
+        """Remove and return up to `limit` messages. Only the mailbox's reader may call this."""
         self.inbox.awake()
         return [data for _, _, _, data in self.inbox.pop(limit)]
 
     def may_sleep(self) -> bool:
-        """Say that the owner will wait for the eventfd; False when there is more to take."""
+        """Announce that the reader will wait on the eventfd; False if messages are pending."""
         return self.inbox.announce_sleep()

@@ -1,4 +1,4 @@
-"""The media engines of this node, as gateways that their operator switches on and off."""
+"""This node's media relays (rtpengine), modelled as gateways that can be disabled."""
 
 from __future__ import annotations
 
@@ -14,15 +14,15 @@ from proxy.shm.gateway_table import GatewayTable
 from workers.runtime.gateways import is_wanted, want
 from workers.settings.media import IN_SET, MediaSettings
 
-PUBLISHED: Final = "engines"  # what a book says of the table rtpengine
+PUBLISHED: Final = "engines"  # snapshot key for the rows of the rtpengine table
 
 EngineSets = dict[int, list[GatewayEntry]]
 
 
 def engine_sets(settings: MediaSettings, read: Mapping[str, Any]) -> EngineSets:
-    """The engines of the file, and those that its table has come to, by their sets.
+    """Return the media relays from the configuration and the database, by set number.
 
-    `uri` is the address of the ng protocol.
+    Each entry's `uri` is the relay's ng protocol address.
     """
     found: EngineSets = {}
     stored = read.get(PUBLISHED, ()) if settings.table else ()
@@ -37,12 +37,12 @@ def engine_sets(settings: MediaSettings, read: Mapping[str, Any]) -> EngineSets:
 
 
 def engines_in(sets: EngineSets) -> Iterator[GatewayEntry]:
-    """Every engine, once for each set that it stands in."""
+    """Yield every media relay, once for each set it belongs to."""
     return (entry for members in sets.values() for entry in members)
 
 
 def gateways_in(sets: EngineSets, table: GatewayTable) -> dict[int, list[Gateway]]:
-    """Them as a worker chooses among them, each with its row in the shared table."""
+    """Build a `Gateway` for each media relay, by set, with its row in the shared table."""
     members: dict[int, list[Gateway]] = {}
     for number, entries in sets.items():
         for entry in entries:
@@ -53,34 +53,34 @@ def gateways_in(sets: EngineSets, table: GatewayTable) -> dict[int, list[Gateway
     return members
 
 
-# -- what their operator wants --------------------------------------------------------------------
+# -- operator overrides ---------------------------------------------------------------------------
 
 
 def is_used(number: int, entry: GatewayEntry, known: Destinations) -> bool:
-    """Whether an engine is to get new calls of a set; what was said of that set alone counts."""
+    """Return True if a media relay is enabled in a set; a per-set override takes precedence."""
     said = known.look(WANTED, name_in(number, entry))
     return is_wanted(entry, known) if said is None else said.payload == b"\1"
 
 
 def is_used_anywhere(sets: EngineSets, entry: GatewayEntry, known: Destinations) -> bool:
-    """Whether it is to get those of any set."""
+    """Return True if a media relay is enabled in at least one set."""
     return any(entry in sets[number] and is_used(number, entry, known) for number in sets)
 
 
 def use(number: int, entry: GatewayEntry, enabled: bool, known: Destinations, now_ms: int) -> None:
-    """Remember what is wanted of an engine in one set, on all nodes."""
+    """Enable or disable a media relay in one set, cluster-wide."""
     known.tell(WANTED, name_in(number, entry), bytes((enabled,)), now_ms)
 
 
 def use_everywhere(
     sets: EngineSets, entry: GatewayEntry, enabled: bool, known: Destinations, now_ms: int
 ) -> None:
-    """The same of all sets, whatever was said of one."""
+    """Enable or disable a media relay in all sets, clearing any per-set overrides."""
     want(entry, enabled, known, now_ms)
     for number in sets:
         known.forget(WANTED, name_in(number, entry), now_ms)
 
 
 def name_in(number: int, entry: GatewayEntry) -> bytes:
-    """What an engine is called in one set."""
+    """Return the key under which a media relay's override for one set is stored."""
     return f"{entry.name} in {number}".encode()

@@ -1,4 +1,4 @@
-"""The loop of a process that waits for time, for news, and for the order to stop."""
+"""Main loop for processes that wait for a timeout, a wake-up or the stop command."""
 
 from __future__ import annotations
 
@@ -14,9 +14,10 @@ if TYPE_CHECKING:
 
 
 def take_turns(child: Child, turn: Callable[[float, int], int], *news: int) -> int:
-    """Do a turn, again and again; it gets both clocks, and says in how many ms the next is due.
+    """Call `turn` repeatedly until the process is told to stop; return the exit code.
 
-    It comes earlier when the bell rings, or one of the eventfds in `news` is written to.
+    `turn` gets the monotonic time in seconds and the wall time in ms, and returns the ms until its
+    next call. It is called earlier if the process's wake-up eventfd or one in `news` is signalled.
     """
     poll, bell = select.poll(), Bell(child.bell, *news)
     for fd in (child.stop_fd, child.parent_fd, bell.fileno()):

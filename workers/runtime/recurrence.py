@@ -1,12 +1,12 @@
-"""The times at which rules hold: `dr_rules.timerec`, as OpenSIPS writes RFC 2445's recurrences.
+"""Time recurrences of routing rules: `dr_rules.timerec`, OpenSIPS' form of RFC 2445.
 
-    timezone|dtstart|dtend|duration|freq|until|interval|byday|bymonthday|byyearday|byweekno|bymonth
+`timezone|dtstart|dtend|duration|freq|until|interval|byday|bymonthday|byyearday|byweekno|bymonth`
 
-The time zone, and what is empty at the end, may be left out. Several of them are joined by & (and),
-/ (or), ! (not) and brackets.
+The time zone and empty trailing fields may be omitted. Recurrences can be combined with & (and), /
+(or), ! (not) and parentheses.
 
-What is left out means what it means there: without a start a recurrence holds on whole days, and
-without an end to the end of its day, week, month or year.
+Omitted fields mean what they mean in OpenSIPS: without a start, a recurrence covers whole days;
+without an end, it lasts to the end of its day, week, month or year.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ _DURATION: Final = re.compile(
     r"(?:P(?:(\d+)W)?(?:(\d+)D)?T?)?(?:(\d+)H)?(?:(\d+)M)?(?:(\d+)S)?", re.IGNORECASE
 )
 _MIDNIGHT: Final[dict[str, Any]] = {"hour": 0, "minute": 0, "second": 0}
-# The begin and the end of a period, and how long it may be.
+# Offsets to the start and the end of a period, and its maximum length in days.
 _PERIODS: Final = {
     DAILY: (relativedelta(**_MIDNIGHT), relativedelta(days=1, **_MIDNIGHT), 1),
     WEEKLY: (
@@ -55,14 +55,14 @@ _PERIODS: Final = {
     ),
 }
 _STEPS: Final = {DAILY: timedelta(days=1), WEEKLY: timedelta(days=7)}
-# Of the day, week, month or year that a moment is in. Day 1 was a Monday.
+# Ordinal of the day, week, month or year that contains a time. Day 1 was a Monday.
 _NUMBERS: Final[dict[Any, Callable[[datetime], int]]] = {
     DAILY: datetime.toordinal,
     WEEKLY: lambda moment: (moment.toordinal() - 1) // 7,
     MONTHLY: lambda moment: 12 * moment.year + moment.month,
     YEARLY: lambda moment: moment.year,
 }
-_WEEKS: Final = {"month": 5, "year": 53}  # how often it has a day of the week, at most
+_WEEKS: Final = {"month": 5, "year": 53}  # maximum occurrences of a weekday in each
 _LATE_YEAR: Final = 9968  # a leap year, after which every kind of year still comes
 _FIRST: Final = datetime(1970, 1, 1)
 _DAY: Final = re.compile(r"([+-]?\d+)?([A-Z]{2})")
@@ -70,21 +70,21 @@ _START: Final = re.compile(r"\d{8}(T\d{6}Z?)?", re.IGNORECASE)
 
 
 class Source(Protocol):
-    """Where the rules are found."""
+    """Provider of the routing rule snapshot and its time recurrences."""
 
     book: RouteBook | None
     read: dict[str, list[str]]
 
 
 class Recurrences:
-    """Keeps up to date in the book of routes which times hold."""
+    """Maintains the flags in the routing snapshot that say which recurrences are active."""
 
     def __init__(self) -> None:
         self._book: RouteBook | None = None
         self._times: list[Holds] = []
 
     def look(self, source: Source, wall: int) -> None:
-        """Once a second."""
+        """Update the active flag of each time recurrence; call once a second."""
         if source.book is None:
             return
         if source.book is not self._book:
@@ -97,7 +97,7 @@ class Recurrences:
 
 
 def parse(text: str) -> Holds:
-    """Whether a moment is in an expression of recurrences; ValueError says what is wrong."""
+    """Parse a recurrence expression into a predicate on datetimes; ValueError if invalid."""
     tokens = [each.strip() for each in split(text)]
     try:
         holds, rest = _either(tokens)
@@ -109,9 +109,9 @@ def parse(text: str) -> Holds:
 
 
 def split(text: str) -> list[str]:
-    """The operators of an expression and the recurrences between them.
+    """Split a recurrence expression into operators and recurrences.
 
-    The / in the name of a time zone is none: what follows one has no | before the next operator.
+    A / inside a time zone name, such as Europe/Berlin, is not an operator.
     """
     tokens: list[str] = []
     word = ""
@@ -161,9 +161,9 @@ def _one(tokens: list[str]) -> tuple[Holds, list[str]]:
 
 
 def recurrence(text: str) -> Holds:
-    """Whether a moment is in one recurrence."""
+    """Parse a single recurrence into a predicate on datetimes."""
     parts = [part.strip() for part in text.split("|")]
-    zone: tzinfo = tzlocal()  # one for all: only within one are lengths those of the wall clock
+    zone: tzinfo = tzlocal()  # one shared tzinfo, so that date arithmetic uses wall-clock time
     if parts[0] and not _START.fullmatch(parts[0]):
         zone = _zone(parts.pop(0))
     elif not parts[0]:
@@ -199,7 +199,7 @@ def recurrence(text: str) -> Holds:
 
 
 def _period(parts: list[str]) -> Any:
-    """For how long one occurrence may last: the smallest unit that the parts name."""
+    """Return the longest period one occurrence may last: the smallest unit named in `parts`."""
     frequency, _, _, byday, bymonthday, byyearday, byweekno, bymonth = parts[:8]
     chosen = _frequency(frequency)
     if byday or bymonthday or byyearday or byweekno:
@@ -210,11 +210,12 @@ def _period(parts: list[str]) -> Any:
 def _last_begin(
     rule: rrule, start: datetime, frequency: Any, interval: int
 ) -> Callable[[int], datetime | None]:
-    """The last begin up to the end of a minute; of days and weeks only the last two are made.
+    """Return a function that finds the latest occurrence start up to the end of a minute.
 
-    The interval is not left to rrule, which would search in vain for a day that it always skips.
+    For daily and weekly rules only the last two periods are generated. The interval is applied here
+    because rrule would keep searching for a day that the interval always skips.
     """
-    # For a day such as 30 February rrule searches until the year 9999: let it begin near there.
+    # For a date such as 30 February, rrule searches until the year 9999, so start close to it.
     late = start.replace(year=_LATE_YEAR, tzinfo=None)
     if next(iter(rule.replace(dtstart=late, until=None)), None) is None:
         return lambda _: None
@@ -257,7 +258,7 @@ def _rule(start: datetime, parts: list[str]) -> rrule:
 
 
 def _interval(text: str) -> int:
-    """Below 1 there is none, as for OpenSIPS."""
+    """Parse the interval field; as in OpenSIPS, values below 1 count as 1."""
     return max(int(text or 1), 1)
 
 

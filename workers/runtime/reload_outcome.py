@@ -1,4 +1,4 @@
-"""What has come of the last reload, for who waits for it: on a shared page."""
+"""Outcome of the last reload, published on a shared page for `sipherd reload` to read."""
 
 from __future__ import annotations
 
@@ -11,19 +11,19 @@ RELOADS: Final = "reloads.state"
 
 
 class ReloadOutcome(NamedTuple):
-    """How many reloads have begun and ended, and how the last one did."""
+    """Counts of started and finished reloads, and the result of the last one."""
 
     begun: int = 0
     ended: int = 0
-    edition: int = 0  # that serves
-    changed: str = ""  # by the last one, if it held
-    refused: tuple[str, ...] = ()  # why it did not
+    edition: int = 0  # active configuration revision
+    changed: str = ""  # what the last reload changed, if it succeeded
+    refused: tuple[str, ...] = ()  # why the last reload was rejected
 
     @classmethod
     def read(cls, page: Page) -> ReloadOutcome:
-        """The present one."""
+        """Read the current reload outcome from the shared page."""
         return cls(**json.loads(page.read() or b"{}"))
 
     def write(self, page: Page) -> None:
-        """Let others know."""
+        """Publish this reload outcome on the shared page."""
         page.write(json.dumps(self._asdict()).encode())

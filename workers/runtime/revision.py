@@ -1,8 +1,9 @@
-"""A revision: a configuration and its policy, numbered, and how all processes come to have one.
+"""Configuration revisions (settings plus policy) and their two-phase distribution.
 
-The board is mapped before the first fork. The supervisor offers a revision there; each process
-makes itself ready for it and says so in its row; then the supervisor says that it holds, and all
-take it, or that it is withdrawn, and none does. A process forked later begins with what holds.
+The `RevisionBoard` is mapped before the first fork. The supervisor offers a revision there; each
+process prepares for it and votes in its row; the supervisor then either commits it, and all
+processes apply it, or withdraws it, and none does. A process forked later starts with the committed
+revision.
 """
 
 from __future__ import annotations
@@ -18,11 +19,11 @@ from workers.settings.sections import Config
 
 AREA_BYTES: Final = 4 << 20
 _OFFERED: Final = 0  # the number of the last offer
-_SETTLED: Final = 1  # the number of the last offer that was decided on
-_HOLDS: Final = 2  # the number of the revision that holds
+_SETTLED: Final = 1  # the number of the last offer committed or withdrawn
+_HOLDS: Final = 2  # the number of the committed revision
 _LENGTH: Final = 3
-_ANSWER: Final = 4  # from here on, per row: twice the last offer answered, and 1 for a yes
-_ACTIVE: Final = _ANSWER + ROWS  # the revision that a process serves by
+_ANSWER: Final = 4  # per row from here: 2 * the last offer voted on, plus 1 for yes
+_ACTIVE: Final = _ANSWER + ROWS  # per row: the revision that the process runs
 _WORDS: Final = _ACTIVE + ROWS
 SUPERVISOR_ROW: Final = 0
 _TEXT_AT: Final = 4 * _WORDS
@@ -30,25 +31,28 @@ _TEXT_AT: Final = 4 * _WORDS
 
 @dataclass(frozen=True, slots=True)
 class ConfigRevision:
-    """What the processes of a node serve by; `script` is compiled, as marshal writes code."""
+    """A node's configuration and policy; `script` is the policy's marshalled bytecode."""
 
     config: Config
     script: bytes
 
     def encoded(self) -> bytes:
-        """For this version of the program alone."""
+        """Serialize the revision; only the same program version can read the result."""
         return pickle.dumps(self)
 
     @staticmethod
     def decoded(text: bytes) -> ConfigRevision:
-        """The one that encoded() gave this for."""
+        """Deserialize a revision from the output of `encoded()`."""
         revision = pickle.loads(text)
         assert isinstance(revision, ConfigRevision)
         return revision
 
 
 class RevisionBoard:
-    """The shared memory of offers; numbers begin with that of the revision of the start."""
+    """Shared memory through which the supervisor offers revisions and processes vote.
+
+    Revision numbers count up from `first`, the revision at start-up.
+    """
 
     def __init__(self, first: int = 1, fd: int | None = None) -> None:
         self.fd = shared_bytes(AREA_BYTES) if fd is None else fd
@@ -61,7 +65,7 @@ class RevisionBoard:
     # -- the supervisor ----------------------------------------------------------------------------
 
     def put(self, revision: ConfigRevision) -> None:
-        """Leave what is offered next; nobody looks at it before offer()."""
+        """Store the revision to be offered next; processes do not read it until `offer()`."""
         text = revision.encoded()
         if len(text) > AREA_BYTES - _TEXT_AT:
             raise ConfigError(["The configuration and its routing script are too large."])
@@ -69,11 +73,11 @@ class RevisionBoard:
         self._map[_TEXT_AT : _TEXT_AT + len(text)] = text
 
     def offer(self) -> None:
-        """Let every process make itself ready for what put() has left."""
+        """Ask every process to prepare for the revision stored by `put()`."""
         self._words[_OFFERED] += 1
 
     def settle(self, holds: bool) -> None:
-        """The offer holds, for all, or is withdrawn."""
+        """Commit the current offer for all processes if `holds` is True; otherwise withdraw it."""
         if holds:
             self._hold(self._words[_OFFERED])
         self._words[_SETTLED] = self._words[_OFFERED]
@@ -83,39 +87,39 @@ class RevisionBoard:
         self.set_active(SUPERVISOR_ROW, number)
 
     def answer_of(self, row: int) -> bool | None:
-        """Whether a process can take the offer; None: it has not said yet."""
+        """Return whether a process can apply the offered revision, or None if it has not voted."""
         number, ready = divmod(self._words[_ANSWER + row], 2)
         return bool(ready) if number == self.offered else None
 
     # -- every process -----------------------------------------------------------------------------
 
     def revision(self) -> ConfigRevision:
-        """What put() has left."""
+        """Return the revision stored by `put()`."""
         return ConfigRevision.decoded(self._map[_TEXT_AT : _TEXT_AT + self._words[_LENGTH]])
 
     @property
     def offered(self) -> int:
-        """The number of the last offer."""
+        """The number of the most recently offered revision."""
         return self._words[_OFFERED]
 
     @property
     def settled(self) -> int:
-        """The number of the last offer that was decided on."""
+        """The number of the last offer that was committed or withdrawn."""
         return self._words[_SETTLED]
 
     @property
     def holds(self) -> int:
-        """The number of the revision that holds."""
+        """The number of the committed revision."""
         return self._words[_HOLDS]
 
     def active(self, row: int) -> int:
-        """The revision that a process serves by."""
+        """Return the number of the revision that the process in `row` is running."""
         return self._words[_ACTIVE + row]
 
     def set_active(self, row: int, number: int) -> None:
-        """A process serves by this revision."""
+        """Record that the process in `row` is running revision `number`."""
         self._words[_ACTIVE + row] = number
 
     def answer(self, row: int, number: int, ready: bool) -> None:
-        """A process is ready for an offer, or cannot take it."""
+        """Record whether the process in `row` is ready to apply offer `number`."""
         self._words[_ANSWER + row] = 2 * number + ready

@@ -1,8 +1,8 @@
-"""What a worker asks the storage process, without ever waiting for it.
+"""A worker's non-blocking client for queries to the storage process.
 
-Each question has a number and a Pending; the answer comes in one or more messages by the worker's
-inbox and finishes the Pending. What is not answered in time finishes as LATE; a Pending that can
-do something with the answer all the same is finished once more when it comes.
+Each query has a number and a `Pending`. The result arrives in one or more messages in the worker's
+inbox and finishes the `Pending`. A query that times out finishes as `LATE`; a `Pending` that can
+still use the result is finished again when it arrives.
 """
 
 from __future__ import annotations
@@ -25,21 +25,21 @@ from workers.runtime.mailbox import Mailbox
 
 NUMBERS: Final = 0xFFFF_FFFF
 AGAIN_SECONDS: Final = 0.1
-KEPT: Final = 2 * PENDINGS  # questions whose answers are still listened for
+KEPT: Final = 2 * PENDINGS  # queries whose results are still accepted
 KEPT_SECONDS: Final = 60.0
 READY_SECONDS: Final = 10.0
 LOOK_MS: Final = 5
 
 
 class StorageResult(NamedTuple):
-    """What a question came to: a Status, and the rows of an ANSWERED one."""
+    """Result of a storage query: a `Status`, and the rows if the query succeeded."""
 
     status: int
     rows: list[Fields]
 
 
 class Open(NamedTuple):
-    """A question that has been asked, and what has come of the answer."""
+    """A storage query that has been sent, with the result rows received so far."""
 
     pending: Pending
     rows: list[Fields]
@@ -50,10 +50,11 @@ UNAVAILABLE: Final = StorageResult(int(Status.UNAVAILABLE), [])
 
 
 def await_storage(child: Child, seconds: float = READY_SECONDS) -> None:
-    """Wait until the storage process answers, so that the first login finds its user.
+    """Wait until the storage process is ready, so that the first authentication finds its user.
 
-    A node that knows no phone yet waits for the rows, too: a call would get 404. Not for ever, and
-    not for a database that is away. Who takes a dead worker's place has calls that wait.
+    A node without bindings also waits for them to load, because calls would get 404. The wait is
+    limited to `seconds` and ends if all databases are down. A restarted worker does not wait,
+    because it has calls pending.
     """
     if child.beaten_at:
         return
@@ -76,12 +77,12 @@ def _is_ready(child: Child) -> bool:
 
 
 def storage_mailbox(child: Child) -> Mailbox:
-    """Where the storage process takes questions."""
+    """Return the mailbox in which the storage process receives queries."""
     return Mailbox(child.tables.questions, child.reader_eventfds[READER_STORAGE])
 
 
 class Again(Timed):
-    """A question that could not be handed over: it is tried again until its time is over."""
+    """Timer that retries a query the storage mailbox did not accept, until it times out."""
 
     def __init__(self, questions: StorageClient, message: bytes, pending: Pending) -> None:
         self.questions = questions
@@ -89,15 +90,16 @@ class Again(Timed):
         self.pending = pending
 
     def fire(self, timer: int, now: float) -> None:
-        """Once more."""
+        """Resend the query unless it has already finished."""
         if not self.pending.done:
             self.questions.send(self.message, self.pending)
 
 
 class StorageClient:
-    """The questions of one worker. `first` is a number that none of its predecessors has come to.
+    """Sends one worker's queries to the storage process and collects the results.
 
-    Their answers may still be on their way, and say something of other users.
+    `first` must be a query number that earlier workers in this slot have not reached: their
+    results, which concern other users, may still arrive.
     """
 
     def __init__(self, child: Child, worker: WorkerContext, first: int = 0) -> None:
@@ -110,9 +112,10 @@ class StorageClient:
         worker.internal_messages[int(InternalMessage.ANSWER)] = self.receive
 
     def ask(self, kind: int, fields: Fields, pending: Pending, seconds: float = 0.0) -> None:
-        """Ask; `pending` finishes with an Answer, or LATE after so many seconds (0: the usual).
+        """Send a query; `pending` finishes with a `StorageResult`, or as `LATE` after `seconds`.
 
-        It is UNAVAILABLE if none can come.
+        0 seconds means the configured timeout. The result is `UNAVAILABLE` if storage is not in
+        use.
         """
         if not self.is_answered:
             pending.finish(UNAVAILABLE)
@@ -126,13 +129,13 @@ class StorageClient:
         self.send(message, pending)
 
     def send(self, message: bytes, pending: Pending) -> None:
-        """Hand a question over; again a little later if the way is full, or its lock is busy."""
+        """Put a query into the storage mailbox; retry shortly if it is full or locked."""
         if not storage_mailbox(self.child).put(message):
             again = Again(self, message, pending)
             self.worker.layer.timers.start(self.worker.now, AGAIN_SECONDS, again, 0)
 
     def receive(self, data: bytes) -> None:
-        """A part of an answer has come."""
+        """Handle one part of a query result, and finish the query on the last part."""
         try:
             part = decode_part(data)
         except ValueError:
@@ -146,7 +149,9 @@ class StorageClient:
             asked.pending.finish(StorageResult(part.status, asked.rows))
 
     def _forget_the_late(self) -> None:
-        """The oldest come first. A late answer may still be of use, but not for ever."""
+        """Drop timed-out queries, oldest first, once a late result is no longer worth waiting
+        for.
+        """
         while self.open:
             number = next(iter(self.open))
             asked = self.open[number]

@@ -1,4 +1,4 @@
-"""What is cached of the database's answers about users, as those find it who have it forgotten."""
+"""Helpers for invalidating the shared cache of subscriber lookups."""
 
 from __future__ import annotations
 
@@ -32,7 +32,10 @@ class CacheDrop(NamedTuple):
 
 
 def kept_under(config: Config, user: str, realm: str) -> list[bytes]:
-    """Whatever is cached of a user: in a realm for several domains, in each of them."""
+    """Return all cache keys under which a user's credentials may be stored.
+
+    A realm can serve several domains, so there are keys for each domain.
+    """
     realm = plain_domain(realm.encode()).decode()
     realms = dict.fromkeys([realm, config.auth.realm or realm])
     if not config.auth.use_domain:  # the same row authenticates the user in every domain
@@ -47,12 +50,12 @@ def kept_under(config: Config, user: str, realm: str) -> list[bytes]:
 
 
 def cache_of(child: Child, tables: AccessTables) -> AnswerCache:
-    """The cache that all workers share."""
+    """Return the subscriber lookup cache that all workers share."""
     return answers_of(child.config.auth, tables)
 
 
 def forget_all(child: Child, answers: AnswerCache) -> None:
-    """Forget what is cached of everybody: the next request asks the database."""
+    """Clear the subscriber cache, so that the next request queries the database."""
     for rows in in_parts(answers.table.scan, SCAN_BATCH):
         for key, _ in rows:
             answers.forget(key)

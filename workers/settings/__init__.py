@@ -1,1 +1,1 @@
-"""The settings: what a configuration file may say, and reading it."""
+"""The schema of the configuration file, and the code that reads and validates it."""

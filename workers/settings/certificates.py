@@ -1,8 +1,8 @@
-"""Certificates and keys, tried in memory before anybody is shown them.
+"""Loads TLS certificates and keys, and tests them in memory before they are used.
 
-A key that does not fit would break the context that serves, and with it every new handshake. So
-each set of files is read once, made into contexts of its own, and shakes hands with itself first;
-that also tells whom it is for and how long it holds.
+A mismatched key would break the active SSL context and every new handshake. Each set of files is
+therefore read once, loaded into fresh contexts and tested with an in-memory handshake, which also
+yields the certificate's names and validity period.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
     from workers.settings.streams import TlsSettings
 
-# Flags of OpenSSL's x509_vfy.h: what is shown is its own authority, and may have run out.
+# Flags from OpenSSL's x509_vfy.h: trust the certificate itself, even if it has expired.
 PARTIAL_CHAIN: Final = 0x80000
 NO_CHECK_TIME: Final = 0x200000
 VERSIONS: Final = {
@@ -42,7 +42,7 @@ class CertificateError(SipherdError):
     """A certificate or key that cannot be used."""
 
 
-# What certificates are called in PEM files, and what people take for one (RFC 7468).
+# PEM labels of certificates, and of files often mistaken for certificates (RFC 7468).
 CERTIFICATES: Final = ("CERTIFICATE", "X509 CERTIFICATE", "TRUSTED CERTIFICATE")
 OTHERS: Final = {
     "CERTIFICATE REQUEST": "a request for a certificate: take what the authority has sent back",
@@ -52,9 +52,9 @@ OTHERS: Final = {
 PRIVATE: Final = "PRIVATE KEY"
 ENCRYPTED: Final = "ENCRYPTED PRIVATE KEY"
 _BLOCK: Final = re.compile(r"-----BEGIN ([A-Z0-9 ]+)-----(.*?)-----END \1-----", re.DOTALL)
-_SPACE: Final = re.compile(r"\\[nr]|\s")  # some programs keep a file in one line, with \n in it
+_SPACE: Final = re.compile(r"\\[nr]|\s")  # some tools store PEM on one line, with literal \n
 _SIZE: Final = rb"(?:[\x00-\x7f]|\x81.|\x82..|\x83...)"
-_DER: Final = [  # how DER files begin, and what these hold
+_DER: Final = [  # leading bytes of DER files, with the matching PEM label
     (re.compile(rb"\x30" + _SIZE + inside, re.DOTALL), label)
     for inside, label in (
         (rb"\x02\x01\x03\x30", "PKCS12"),
@@ -70,7 +70,10 @@ _DER: Final = [  # how DER files begin, and what these hold
 
 
 def blocks_in(path: Path) -> list[tuple[str, bytes]]:
-    """What a PEM or DER file holds, by its names in PEM, in DER; raises CertificateError."""
+    """Return the (PEM label, DER data) blocks of a PEM or DER file.
+
+    Raise CertificateError if the file is unreadable, empty or damaged.
+    """
     try:
         data = path.read_bytes()
     except OSError as error:
@@ -82,7 +85,7 @@ def blocks_in(path: Path) -> list[tuple[str, bytes]]:
         return [(label, _element(data)) for start, label in _DER if start.match(data)][:1]
     found = []
     for label, body in _BLOCK.findall(text):
-        if ":" in body:  # its headers say how it is encrypted (RFC 1421)
+        if ":" in body:  # headers mean that the block is encrypted (RFC 1421)
             found.append((ENCRYPTED, b""))
             continue
         try:
@@ -98,7 +101,7 @@ def blocks_in(path: Path) -> list[tuple[str, bytes]]:
 
 
 def _element(data: bytes) -> bytes:
-    """The first element of DER, without what OpenSSL or an editor has put behind it."""
+    """Return the first DER element, without trailing data added by OpenSSL or an editor."""
     size, head = int.from_bytes(data[1:2], "big"), 2
     if size & 128:
         head += size & 127
@@ -114,7 +117,7 @@ def _pem(label: str, data: bytes) -> bytes:
 
 
 def certificates_in(path: Path) -> list[bytes]:
-    """The certificates in a file, in DER; a CertificateError says what else it holds."""
+    """Return a file's certificates in DER. Raise CertificateError if it contains none."""
     blocks = blocks_in(path)
     found = dict.fromkeys(data for label, data in blocks if label == "CERTIFICATE")
     if found:
@@ -128,15 +131,18 @@ def certificates_in(path: Path) -> list[bytes]:
 
 @dataclass(frozen=True, slots=True)
 class Pair:
-    """A certificate with its key, in PEM, and the certificates that vouch for it, in DER."""
+    """A certificate chain (DER) with its private key (PEM)."""
 
     path: Path
-    chain: tuple[bytes, ...]  # the certificate itself first
+    chain: tuple[bytes, ...]  # leaf certificate first
     key: bytes
 
     @classmethod
     def read(cls, certificate: Path, key: Path | None) -> Pair:
-        """Read both files, whatever their order; without `key` it is in the certificate's."""
+        """Read a certificate chain, in any order, and its matching private key.
+
+        If `key` is None, the key is read from the certificate file.
+        """
         chain = certificates_in(certificate)
         keys = [block for block in blocks_in(key or certificate) if PRIVATE in block[0]]
         if not keys and key is None:
@@ -162,7 +168,7 @@ class Pair:
         raise CertificateError(failure or "")
 
     def load_into(self, context: ssl.SSLContext) -> None:
-        """Have the context show it."""
+        """Load the certificate chain and key into an SSL context."""
         chain = b"".join(_pem("CERTIFICATE", each) for each in self.chain)
         with _as_file(chain) as certificate, _as_file(self.key) as key:
             try:
@@ -171,7 +177,7 @@ class Pair:
                 raise CertificateError(f"{self.path} {_meaning(error)}.") from None
 
     def in_order(self, issuer: Any) -> Pair:
-        """The same, each certificate before the one that vouches for it: old phones need that."""
+        """Return a copy with each certificate before its issuer, as old phones require."""
         left = {each: _names_in(each) for each in self.chain[1:]}
         chain = [self.chain[0]]
         while found := next((each for each, names in left.items() if names[0] == issuer), None):
@@ -181,7 +187,7 @@ class Pair:
 
 
 def _names_in(authority: bytes) -> tuple[Any, Any]:
-    """Who an authority is, and who vouches for it."""
+    """Return the subject and issuer of a CA certificate."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     with suppress(ssl.SSLError):
         context.load_verify_locations(cadata=authority)
@@ -190,7 +196,7 @@ def _names_in(authority: bytes) -> tuple[Any, Any]:
 
 
 def _lenient(protocol: int) -> ssl.SSLContext:
-    """A context that takes certificates and keys of any strength."""
+    """Create an SSL context that accepts certificates and keys of any strength."""
     context = ssl.SSLContext(protocol)
     context.set_ciphers("ALL:@SECLEVEL=0")
     return context
@@ -205,7 +211,7 @@ def _meaning(error: ssl.SSLError) -> str:
 
 @contextmanager
 def _as_file(data: bytes) -> Iterator[str]:
-    """A name under which OpenSSL can read what has been read already."""
+    """Yield a path to an in-memory file with `data`, for OpenSSL calls that need a path."""
     fd = os.memfd_create("pem", os.MFD_CLOEXEC)
     try:
         os.write(fd, data)
@@ -216,23 +222,26 @@ def _as_file(data: bytes) -> Iterator[str]:
 
 @dataclass(frozen=True, slots=True)
 class Facts:
-    """What a certificate says of itself."""
+    """A certificate's host names, validity period, key type and issuer."""
 
     names: tuple[str, ...]
-    begins_at: float  # wall-clock seconds
+    begins_at: float  # Unix time in seconds
     ends_at: float
     is_rsa: bool
     issuer: Any
 
 
 def facts_of(pair: Pair) -> Facts:
-    """Let a pair shake hands with itself in memory; raises CertificateError."""
+    """Test a key pair with an in-memory handshake and return the certificate's details.
+
+    Raise CertificateError if the handshake fails.
+    """
     server = _lenient(ssl.PROTOCOL_TLS_SERVER)
     pair.load_into(server)
     client = _lenient(ssl.PROTOCOL_TLS_CLIENT)
     client.check_hostname = False
     client.verify_flags = ssl.VerifyFlags(PARTIAL_CHAIN | NO_CHECK_TIME)
-    client.maximum_version = ssl.TLSVersion.TLSv1_2  # its ciphers name the kind of key
+    client.maximum_version = ssl.TLSVersion.TLSv1_2  # TLS 1.2 cipher names reveal the key type
     try:
         client.load_verify_locations(cadata=b"".join(pair.chain))
         shown = shake_hands(server, client)
@@ -250,7 +259,7 @@ def facts_of(pair: Pair) -> Facts:
 
 
 def shake_hands(server: ssl.SSLContext, client: ssl.SSLContext) -> ssl.SSLObject:
-    """Both ends of a connection through memory; the client's."""
+    """Run a TLS handshake between two contexts in memory and return the client end."""
     there, back = ssl.MemoryBIO(), ssl.MemoryBIO()
     ends = [client.wrap_bio(back, there), server.wrap_bio(there, back, server_side=True)]
     waiting = list(ends)
@@ -265,7 +274,7 @@ def shake_hands(server: ssl.SSLContext, client: ssl.SSLContext) -> ssl.SSLObject
 
 
 class Certificates:
-    """Everything that [tls] names, read, tried and ready to be shown."""
+    """The tested server and client SSL contexts built from the `[tls]` section."""
 
     def __init__(self, settings: TlsSettings) -> None:
         pairs = [Pair.read(each.certificate, each.key) for each in settings.pairs]
@@ -283,26 +292,28 @@ class Certificates:
         self.client = _client_context(settings, self.pairs)
 
     def _for(self, *names: str) -> list[Pair]:
-        """The pairs that stand for one of these names: one with RSA, one with ECDSA."""
+        """Return the key pairs that cover any of these names, such as one RSA and one ECDSA."""
         shown = zip(self.pairs, self.facts, strict=True)
         return [pair for pair, facts in shown if not {*names}.isdisjoint(facts.names)]
 
     def _server_context(self, settings: TlsSettings, pairs: list[Pair]) -> ssl.SSLContext:
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-        # To come back by a ticket of TLS 1.3 costs us as much as to be greeted anew with ECDSA, and
-        # each ticket an eighth of that. RSA costs more: one, for a phone has one connection.
+        # Resuming with a TLS 1.3 ticket costs as much as a full ECDSA handshake, and issuing a
+        # ticket an eighth of that. RSA handshakes cost more, so they get a ticket: one, because a
+        # phone has one connection.
         shown = zip(self.pairs, self.facts, strict=True)
         context.num_tickets = int(all(facts.is_rsa for pair, facts in shown if pair in pairs))
         _set_versions(context, settings)
-        for pair in reversed(pairs):  # of one kind the last counts
+        for pair in reversed(pairs):  # the last one loaded of each key type wins
             pair.load_into(context)
         if settings.client_ca is not None:
             context.load_verify_locations(cadata=_authorities_in(settings.client_ca))
-            context.verify_mode = ssl.CERT_OPTIONAL  # the policy decides who needs one
+            # the policy decides which clients need a certificate
+            context.verify_mode = ssl.CERT_OPTIONAL
         return context
 
     def _choose(self, connection: ssl.SSLObject, name: str | None, _: ssl.SSLContext) -> None:
-        """Show the certificate that was asked for; else the first."""
+        """Select the certificate for the SNI name. Without a match, the first one is kept."""
         if name is None:
             return
         wanted = name.lower()
@@ -312,18 +323,18 @@ class Certificates:
 
     @property
     def servers(self) -> list[ssl.SSLContext]:
-        """What phones are greeted with."""
+        """All server-side SSL contexts: the default one and one per host name."""
         first = [] if self.server is None else [self.server]
         return [*first, *self.by_name.values()]
 
     @property
     def days_left(self) -> int:
-        """Until the first of them ends; 0 when it has."""
+        """Whole days until the first certificate expires, or 0 if one has expired."""
         left = min((facts.ends_at for facts in self.facts), default=0.0) - time.time()
         return max(int(left // DAY_S), 0)
 
     def remarks(self, now: float) -> Iterator[str]:
-        """Whom phones that look at the time refuse, or soon will; sentences without their end."""
+        """Yield warnings for certificates that are not yet valid, expired or about to expire."""
         for pair, facts in zip(self.pairs, self.facts, strict=True):
             begins, ends = (
                 time.strftime("%Y-%m-%d", time.gmtime(at))
@@ -338,7 +349,7 @@ class Certificates:
 
 
 def _client_context(settings: TlsSettings, pairs: list[Pair]) -> ssl.SSLContext:
-    """For connections that we open."""
+    """Create the SSL context for outgoing TLS connections."""
     authorities = None if settings.server_ca is None else _authorities_in(settings.server_ca)
     context = ssl.create_default_context(cadata=authorities)
     _set_versions(context, settings)
@@ -351,7 +362,7 @@ def _client_context(settings: TlsSettings, pairs: list[Pair]) -> ssl.SSLContext:
 
 
 def _authorities_in(path: Path) -> bytes:
-    """The certificates of a file, once OpenSSL has read them; raises CertificateError."""
+    """Return a CA file's certificates in DER. Raise CertificateError if OpenSSL rejects them."""
     found = b"".join(certificates_in(path))
     try:
         ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).load_verify_locations(cadata=found)

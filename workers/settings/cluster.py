@@ -1,4 +1,4 @@
-"""The section [cluster]: which nodes share what, by which keys, and what is wrong with that."""
+"""The `[cluster]` section: peers, replicated contents, sharing tags and keys."""
 
 import ipaddress
 import stat
@@ -29,7 +29,8 @@ _Z85: Final = (
     "0123456789abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ.-:+=^!/*?&<>()[]{}@%$#"
 )
 _KEY_CHARACTERS: Final = 40
-_SCHEMES: Final = ("tcp://", "bin:", "bins:")  # the last two stand in OpenSIPS' table
+# the last two appear in the OpenSIPS `clusterer` table
+_SCHEMES: Final = ("tcp://", "bin:", "bins:")
 EXAMPLE: Final = f'write "tcp://192.0.2.1:{CLUSTER_PORT}", with the address, not a name'
 
 PACE: Final = Pace()
@@ -37,7 +38,7 @@ NAMES: Final = tuple(each.name for each in CONTENTS)
 
 
 def parse_cluster_url(value: object) -> Endpoint:
-    """Where a node listens for other nodes; the port behind it is that of the beats."""
+    """Parse the URL of a cluster node. Heartbeats use the next higher port."""
     if isinstance(value, Endpoint):
         return value
     text = value if isinstance(value, str) else ""
@@ -59,7 +60,7 @@ def _config_url(value: object) -> Endpoint:
 
 
 def is_key(text: str) -> bool:
-    """Whether a text is 32 bytes in Z85, as CURVE's keys are written."""
+    """Return True if the text is a CURVE key: 32 bytes in Z85 encoding."""
     if len(text) != _KEY_CHARACTERS or not set(text) <= set(_Z85):
         return False
     groups = (text[at : at + 5] for at in range(0, _KEY_CHARACTERS, 5))
@@ -124,7 +125,7 @@ def _home(value: str) -> str:
 
 
 class TagSettings(Section):
-    """What makes this node act for a sharing tag: an address that it has, or a command."""
+    """A sharing tag, activated either by a local (virtual) IP address or by a command."""
 
     address: Annotated[StrictStr, AfterValidator(_address)] | None = None
 
@@ -150,7 +151,7 @@ TagSetting = Annotated[TagSettings, BeforeValidator(_tag)]
 
 
 class MemberSettings(Section):
-    """One cluster as this node takes part in it."""
+    """Settings for this node's membership in one cluster."""
 
     id: Annotated[Whole, Field(ge=1, le=65_535)] = 1
     """The cluster's number, OpenSIPS' `cluster_id`."""
@@ -194,14 +195,14 @@ class MemberSettings(Section):
 
 
 class FurtherCluster(MemberSettings):
-    """One more cluster over the same sockets, with less in it."""
+    """An additional cluster that uses the same sockets but replicates less."""
 
     id: Annotated[Whole, Field(ge=1, le=65_535)]
     contents: tuple[ContentName, ...]
 
 
 class ClusterSettings(MemberSettings):
-    """Nodes that hold the same registrations, calls and counts; see docs/cluster.md."""
+    """Replication of registrations, dialogs and counters; see docs/cluster.md."""
 
     bind: Annotated[NodeUrl | None, Field(examples=["tcp://10.0.0.1:5555"])] = None
     """Where the others find this node, on an address that it always has. The next port carries
@@ -273,35 +274,35 @@ class ClusterSettings(MemberSettings):
 
     @property
     def is_used(self) -> bool:
-        """Whether this node takes part in any cluster."""
+        """True if this node is a member of any cluster."""
         return self.bind is not None
 
     @property
     def uses_database(self) -> bool:
-        """Whether it reads a database, for its nodes or for what they share."""
+        """True if the cluster needs a database, for its node list or for provisioned tables."""
         return self.from_database or bool(self.provisioned)
 
     @property
     def clusters(self) -> tuple[MemberSettings, ...]:
-        """Every cluster this node takes part in; none where there is no [cluster]."""
+        """All clusters that this node is a member of; empty without a `[cluster]` section."""
         return (self, *self.further) if self.is_used else ()
 
     @property
     def numbers(self) -> tuple[int, ...]:
-        """The clusters' ids."""
+        """The ids of all clusters that this node is a member of."""
         return tuple(each.id for each in self.clusters)
 
     @property
     def tag_names(self) -> tuple[str, ...]:
-        """The sharing tags of all clusters; each has its name to itself."""
+        """The sharing tag names of all clusters. Names are unique across clusters."""
         return tuple(name for each in self.clusters for name in each.tags)
 
 
-# -- what is wrong with it -------------------------------------------------------------------------
+# -- Secret key file -------------------------------------------------------------------------------
 
 
 def read_secret_key(file: Path) -> str:
-    """The secret key in a file; a ConfigError says why there is none."""
+    """Read the node's secret key. Raise ConfigError if it is invalid or not private."""
     try:
         mode = file.stat().st_mode
         text = read_text(file).strip()

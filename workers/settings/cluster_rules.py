@@ -1,4 +1,4 @@
-"""What no single setting of [cluster] shows: checks across sections, and what the cluster gets."""
+"""Cross-section validation of `[cluster]`, and the runtime settings derived from it."""
 
 from __future__ import annotations
 
@@ -23,18 +23,19 @@ Mistake = tuple[tuple[str, ...], str]
 
 
 def hearing_profiles(config: Config) -> list[int]:
-    """The clusters whose nodes tell each other how many calls are in a profile.
+    """Return the ids of the clusters whose nodes exchange dialog profile counts.
 
-    Not where they have the calls themselves: there they count them.
+    Clusters that replicate the dialogs themselves are excluded, because each node counts those
+    locally.
     """
     contents = {each.id: config.contents_of(each) for each in config.cluster.clusters}
     return [n for n, each in contents.items() if PROFILES in each and DIALOGS not in each]
 
 
 def dividing_places(config: Config) -> int:
-    """The cluster whose nodes divide the places on gateways, 0 for none.
+    """Return the id of the cluster that divides gateway call limits into quotas, or 0.
 
-    It is the one that spans several sites, where there is one.
+    A cluster that spans several sites is preferred.
     """
     clusters = config.cluster.clusters
     sharing = [each.id for each in clusters if DIALOGS in config.contents_of(each)]
@@ -42,7 +43,10 @@ def dividing_places(config: Config) -> int:
 
 
 def longest_life_s(config: Config, contents: frozenset[str]) -> int:
-    """How long a record may live without a new version: so long it could come back."""
+    """Return the longest time in seconds that a record can live without a new version.
+
+    For that long, a stale copy could bring a removed record back.
+    """
     lives = [config.longest_registration]
     if DIALOGS in contents:
         lives.append(config.dialog.default_timeout)
@@ -50,7 +54,7 @@ def longest_life_s(config: Config, contents: frozenset[str]) -> int:
 
 
 def cluster_settings(config: Config, member: MemberSettings, peers: tuple[int, ...]) -> Settings:
-    """The settings of one cluster; its tables are the store's to name."""
+    """Build the runtime settings of one cluster. The store supplies the list of tables."""
     cluster = config.cluster
     pace = Pace(
         beat=cluster.beat_ms,
@@ -72,7 +76,7 @@ def cluster_settings(config: Config, member: MemberSettings, peers: tuple[int, .
 
 
 def mistakes(config: Config) -> list[Mistake]:
-    """What no single setting shows: the path of the setting in the file, and a sentence."""
+    """Return the cross-setting errors of `[cluster]` as (setting path, message) pairs."""
     cluster = config.cluster
     if not cluster.is_used:
         found = [*_of_sharing_tags(config)]
@@ -99,7 +103,7 @@ def _of_sharing_tags(config: Config) -> Iterator[Mistake]:
 
 
 def remarks(config: Config) -> Iterator[str]:
-    """What is allowed, and seldom meant."""
+    """Yield warnings about cluster settings that are valid but probably unintended."""
     tags = config.cluster.tag_names
     if tags and config.dialog.enabled and not config.dialog.sharing_tag:
         yield (

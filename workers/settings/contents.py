@@ -1,7 +1,7 @@
-"""What the nodes of a cluster can keep equal, with one declaration each.
+"""The kinds of data that a cluster can replicate, with one declaration each.
 
-A new replicated table is a row here, its file in `workers/tables/` with the number as `notes`, and
-its adapter in `workers/clusterer/replicated.py`.
+A new replicated table needs an entry here, a file in `workers/tables/` with its number as `notes`,
+and an adapter in `workers/clusterer/replicated.py`.
 """
 
 from __future__ import annotations
@@ -29,31 +29,31 @@ TABLES: Final = "tables"
 
 
 class Switches(Protocol):
-    """The sections that say what there is to share."""
+    """The configuration sections that determine what is replicated by default."""
 
     @property
     def dialog(self) -> DialogSettings:
-        """Whether calls are tracked."""
+        """The `[dialog]` section, which enables dialog tracking."""
 
     @property
     def location(self) -> LocationSettings:
-        """Whether one node goes on for all."""
+        """The `[location]` section, which names the sharing tag for failover."""
 
     @property
     def push(self) -> PushSettings:
-        """Whether calls wait for phones."""
+        """The `[push]` section, which makes calls wait for push notifications."""
 
     @property
     def tables(self) -> Mapping[str, object]:
-        """What policies keep."""
+        """The policy's key-value tables, `[tables.NAME]`."""
 
     @property
     def flood(self) -> FloodSettings:
-        """Whether addresses are banned."""
+        """The `[flood]` section, which enables source bans."""
 
     @property
     def storage(self) -> StorageSettings:
-        """Whether phones are in memory."""
+        """The `[storage]` section, whose mode says whether registrations are in memory."""
 
 
 def _has_phones(config: Switches) -> bool:
@@ -78,14 +78,14 @@ def _always(_: Switches) -> bool:
 
 @dataclass(frozen=True, slots=True)
 class Content:
-    """One thing that a cluster can keep equal: the records of a table, or counts."""
+    """One kind of data that a cluster can replicate: a table's records, or counters."""
 
-    name: str  # in [cluster] contents; of a table, also the field of Tables
-    capability: str  # what OpenSIPS' clusterer_list_cap calls it
-    exists: Callable[[Switches], bool]  # whether it is shared where `contents` is left out
-    table: int = 0  # its number in the change ring and in frames, never given twice
-    counts: int = 0  # the kind of counts in frames
-    is_later: bool = False  # than 0.1.0, whose nodes must not notice it
+    name: str  # as in [cluster] contents; for a table, also its field in `Tables`
+    capability: str  # its name in the OpenSIPS clusterer_list_cap output
+    exists: Callable[[Switches], bool]  # whether it is replicated if `contents` is omitted
+    table: int = 0  # table id in the change ring and in frames; never reused
+    counts: int = 0  # counter type in frames
+    is_later: bool = False  # added after 0.1.0, so it must be hidden from 0.1.0 nodes
 
 
 CONTENTS: Final = (

@@ -1,4 +1,4 @@
-"""Who may ask for management commands by HTTP."""
+"""The `[control]` section: HTTP access to management commands, and the event history."""
 
 import ipaddress
 from typing import Annotated, Final, Self
@@ -15,7 +15,7 @@ from workers.settings.value_types import (
     parse_endpoint,
 )
 
-CONTROL_PORT: Final = 8888  # as OpenSIPS' tools have it
+CONTROL_PORT: Final = 8888  # the default of the OpenSIPS tools
 
 
 def _control_address(value: object) -> object:

@@ -1,4 +1,4 @@
-"""Mistakes that no single setting shows: the path of one in the file, and a sentence."""
+"""Validation across several settings. Each error is a (setting path, message) pair."""
 
 from __future__ import annotations
 
@@ -16,13 +16,13 @@ Mistake = tuple[tuple[str, ...], str]
 
 
 def mistakes_in(config: Config) -> Iterator[Mistake]:
-    """All of them."""
+    """Yield all cross-setting errors of a configuration."""
     for look in (cluster_rules.mistakes, gateways, pushes, tables, streams):
         yield from look(config)
 
 
 def gateways(config: Config) -> Iterator[Mistake]:
-    """Of [gateways]."""
+    """Yield the errors in the `[gateways]` sections."""
     known: dict[str, tuple[str, GatewaySettings]] = {}
     listeners = {str(each) for each in config.listen.udp}
     where: tuple[str, ...]
@@ -53,7 +53,7 @@ def gateways(config: Config) -> Iterator[Mistake]:
 
 
 def pushes(config: Config) -> Iterator[Mistake]:
-    """Of [push] and [webhook]."""
+    """Yield the errors in `[push]`, `[webhook]` and `[lookups]`."""
     if config.uses_lookups and (needs := missing("lookups", aiohttp="aiohttp")):
         section = "push" if config.push.reached else "webhook" if config.webhook.url else "lookups"
         yield (section,), f"[{section}] {needs}"
@@ -62,14 +62,14 @@ def pushes(config: Config) -> Iterator[Mistake]:
 
 
 def tables(config: Config) -> Iterator[Mistake]:
-    """Of [storage]: what needs tables, where there are none."""
+    """Yield an error for each feature that needs an SQL database if none is configured."""
     switched_on: dict[tuple[str, ...], bool] = {
         ("auth", "enabled"): config.auth.enabled,
         ("dialog", "db_mode"): config.dialog.is_stored,
         ("cluster", "from_database"): config.cluster.from_database,
         ("cluster", "provisioned"): bool(config.cluster.provisioned),
     }
-    # A reload may bring these, when it is too late to begin with the usual database.
+    # A reload can add these settings, when it is too late to open the default database.
     read: dict[tuple[str, ...], bool] = {("media", "table"): bool(config.media.table)}
     for name, group in config.gateways.items():
         read["gateways", name, "table"] = bool(group.table)
@@ -87,14 +87,14 @@ def tables(config: Config) -> Iterator[Mistake]:
 
 
 def streams(config: Config) -> Iterator[Mistake]:
-    """Of [listen], [streams] and [tls]."""
+    """Yield the TLS errors in `[listen]` and `[tls]`."""
     listen, tls = config.listen, config.tls
     for name in ("tls", "wss"):
         if getattr(listen, name) and tls.certificate is None:
             yield ("listen", name), f"[listen] {name} needs [tls] certificate and key"
             return
     if tls.certificate is not None:
-        from workers.settings.certificates import Certificates  # ssl, for who uses it
+        from workers.settings.certificates import Certificates  # import ssl only if TLS is used
 
         try:
             Certificates(tls)

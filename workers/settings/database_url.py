@@ -1,4 +1,4 @@
-"""URLs of databases: where they are kept, and what is wrong with one. None is ever shown whole."""
+"""Resolves and validates database URLs. Error messages never contain a whole URL."""
 
 from __future__ import annotations
 
@@ -14,12 +14,12 @@ from workers.settings.text_files import read_text
 
 
 class Driver(NamedTuple):
-    """What speaks to an SQL server: as SQLAlchemy names it, as Python does, and as pip does."""
+    """An SQL driver: its SQLAlchemy name, Python package name and PyPI project name."""
 
     name: str
     package: str
     project: str
-    extra: str  # of sipherd, which installs it
+    extra: str  # the sipherd extra that installs it
 
 
 _MYSQL: Final = Driver("mysql+mysqldb", "MySQLdb", "mysqlclient", "mysql")
@@ -31,13 +31,14 @@ DRIVERS: Final = {
 ENVIRONMENT: Final = "env:"
 FILE: Final = "file:"
 HOST: Final = re.compile(r"[\w.:-]+")
-LOGIN: Final = re.compile(r"://[^:/]*(?::[^@]*)?@")  # as SQLAlchemy reads it: # ? / may be in it
+# as in SQLAlchemy, the password may contain # ? /
+LOGIN: Final = re.compile(r"://[^:/]*(?::[^@]*)?@")
 TIMES: Final = ("socket_timeout", "socket_connect_timeout")
 FILES: Final = ("ssl_ca_certs", "ssl_certfile", "ssl_keyfile")
 
 
 def read_url(value: str, folder: Path) -> str:
-    """The URL that `value` is, or that the variable `env:NAME` or the file `file:NAME` holds."""
+    """Validate and normalize a database URL, given directly or as `env:NAME` or `file:NAME`."""
     url = kept_elsewhere(value, folder).strip()
     parts = _split(url)
     if parts.scheme == "sqlite":
@@ -55,7 +56,7 @@ def read_url(value: str, folder: Path) -> str:
     driver = DRIVERS[parts.scheme]
     login = LOGIN.match(url, len(parts.scheme))
     place = _split(f"//{url[login.end() :]}") if login else parts
-    if "@" in place.netloc:  # the log would show the rest of it as the host
+    if "@" in place.netloc:  # the log would show the rest of the password as the host
         raise ValueError("has an @ in its password: write %40")
     if not place.hostname or not _has_port(place) or not unquote(place.path).strip("/"):
         shown = f"{driver.name.partition('+')[0]}://user:password@host/opensips"
@@ -68,12 +69,12 @@ def read_url(value: str, folder: Path) -> str:
 def _split(url: str) -> SplitResult:
     try:
         return urlsplit(url)
-    except ValueError:  # whose text may have the password
+    except ValueError:  # its message could contain the password
         raise ValueError("has a sign that no URL may have there: write %5B for a [") from None
 
 
 def _key_value(parts: SplitResult, product: Product, folder: Path) -> str:
-    """The URL of a key-value store, with whole paths to the files of its certificates."""
+    """Validate a key-value store URL and make its certificate paths absolute."""
     if parts.fragment or "@" in parts.path:
         raise ValueError("has a # or / in its password: write %23 or %2F")
     if "@" in parts.query and not _is_server(parts):
@@ -93,12 +94,12 @@ def _key_value(parts: SplitResult, product: Product, folder: Path) -> str:
 
 
 def _is_server(parts: SplitResult) -> bool:
-    """Whether a URL names one host, and a port that there can be."""
+    """Return True if a URL has a single valid host and a valid port."""
     return bool(HOST.fullmatch(parts.hostname or "")) and _has_port(parts)
 
 
 def _has_port(parts: SplitResult) -> bool:
-    """Whether its port is one that there can be, or the usual one."""
+    """Return True if a URL's port is valid or omitted."""
     try:
         return parts.port != 0
     except ValueError:
@@ -106,7 +107,7 @@ def _has_port(parts: SplitResult) -> bool:
 
 
 def kept_elsewhere(value: str, folder: Path) -> str:
-    """A secret: the value itself, or what the variable env:NAME or the file file:NAME holds."""
+    """Resolve a secret: read `env:NAME` or `file:NAME`, or else return the value itself."""
     if value.startswith(ENVIRONMENT):
         name = value.removeprefix(ENVIRONMENT)
         if name not in os.environ:

@@ -1,7 +1,7 @@
-"""What the declaration of a setting says beside its type and its default.
+"""Annotations that a setting's declaration carries besides its type and default.
 
-A setting is one field of a section, and the text below it. Everything else follows from that: the
-check of the file, what a reload takes over, the manual (docs/tables.py) and conf/sipherd.toml.
+A setting is a field of a section class and the docstring below it. Everything else is derived from
+that: validation, what a reload applies, the manual (docs/tables.py) and conf/sipherd.toml.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from typing import Final
 
 
 class Live:
-    """Marks a setting that a running server takes over at a reload."""
+    """A marker for a setting that takes effect on reload, without a restart."""
 
 
 LIVE: Final = Live()
@@ -19,6 +19,6 @@ LIVE: Final = Live()
 
 @dataclass(frozen=True, slots=True)
 class Takes:
-    """What a value is, in the manual's words: a unit after a number, else a noun."""
+    """An annotation that describes a setting's value in the manual: a unit or a noun."""
 
     what: str

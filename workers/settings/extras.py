@@ -1,4 +1,4 @@
-"""Packages that only some settings need."""
+"""Checks for the optional packages that only some settings require."""
 
 from __future__ import annotations
 
@@ -7,7 +7,10 @@ from importlib.util import find_spec
 
 
 def missing(extra: str, **packages: str) -> str:
-    """What to do about packages that are not there, by the names of their modules; "": nothing."""
+    """Return an installation hint for the missing packages, or "" if all are installed.
+
+    `packages` maps import names to PyPI names.
+    """
     names = [name for module, name in packages.items() if find_spec(module) is None]
     if not names:
         return ""

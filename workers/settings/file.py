@@ -1,7 +1,7 @@
-"""The configuration file: read, checked as a whole, and frozen.
+"""Reads and validates the configuration file into an immutable `Config`.
 
-All mistakes are reported at once, one sentence each with file and line. Relative paths are taken
-from the folder of the file, so that `sipherd ctl -c FILE` works from anywhere.
+All errors are reported at once, each with its file and line. Relative paths are resolved against
+the file's directory, so `sipherd ctl -c FILE` works from anywhere.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from workers.settings.value_types import Section
 
 
 def load(path: Path) -> Config:
-    """The configuration in the file `path`; a ConfigError names every mistake in it."""
+    """Load the configuration file. Raise a ConfigError that lists every error in it."""
     path = path.absolute()
     text = text_of(path)
     return _validated(path, text, data_of(path, text))
@@ -53,7 +53,7 @@ def _validated(path: Path, text: str, data: dict[str, Any]) -> Config:
 
 
 def _distinct(errors: list[ErrorDetails]) -> list[ErrorDetails]:
-    """Without those that say that a list is too short because entries of it are mistakes."""
+    """Drop "list too short" errors that only result from invalid entries in that list."""
     places = {error["loc"][:-1] for error in errors}
     return [each for each in errors if each["type"] != "too_short" or each["loc"] not in places]
 
@@ -61,7 +61,7 @@ def _distinct(errors: list[ErrorDetails]) -> list[ErrorDetails]:
 def _line(
     text: str, lines: dict[tuple[str, ...], int], path: tuple[str, ...], error: ErrorDetails
 ) -> int:
-    """The line of the key, or of the element itself where the value is an array."""
+    """Return the line number of an error's key or, in an array, of the element itself."""
     line = line_of(lines, path) or 1
     value = error["input"]
     if path[-1:] and path[-1].isdigit() and isinstance(value, str):
@@ -71,7 +71,7 @@ def _line(
     return line
 
 
-_KEY = "[key]"  # pydantic's mark for a mistake in a name, not in its value
+_KEY = "[key]"  # pydantic's marker for an error in a key rather than its value
 _WORDS = {
     "int_type": "must be a whole number",
     "float_type": "must be a number",
@@ -118,21 +118,21 @@ def _sentence(error: ErrorDetails) -> str:
 
 
 def _has_settings(value: object) -> bool:
-    """Whether it is a table or holds one, in which a password may stand."""
+    """Return True if a value is or contains a TOML table, which could hold a password."""
     if isinstance(value, list):
         return any(map(_has_settings, value))
     return isinstance(value, (dict, Section))
 
 
 def _unknown(name: str, loc: tuple[int | str, ...], found: object) -> str:
-    """What nobody knows, and what somebody may have meant by it."""
-    from difflib import get_close_matches  # no start waits for it
+    """Return the error message for an unknown setting or section, with suggestions."""
+    from difflib import get_close_matches  # imported lazily to keep startup fast
 
     *sections, last = map(str, loc)
     if not sections and not isinstance(found, dict):
         return f"{last} stands in no section: write its section above it, such as [node]"
     model: Any = Config
-    for section in sections:  # what is no field is a name of the user's, or a place in a list
+    for section in sections:  # a part that is not a field is a user-chosen name or a list index
         field = getattr(model, "model_fields", {}).get(section)
         model = model if field is None else _model_in(field.annotation)
     known = list(getattr(model, "model_fields", {}))
@@ -143,14 +143,14 @@ def _unknown(name: str, loc: tuple[int | str, ...], found: object) -> str:
 
 
 def _model_in(kind: Any) -> Any:
-    """The section that a type holds, be it in a dict or a list."""
+    """Return the section class inside a type annotation such as a dict or list, or None."""
     if hasattr(kind, "model_fields"):
         return kind
     return next(filter(None, map(_model_in, get_args(kind))), None)
 
 
 def _means_a_value(found: object) -> bool:
-    """Whether it is text that would be a number, true or false without its quotes."""
+    """Return True if a string would be a TOML number or boolean without its quotes."""
     with suppress(tomllib.TOMLDecodeError):
         return isinstance(found, str) and not isinstance(tomllib.loads(f"x = {found}")["x"], str)
     return False

@@ -1,4 +1,7 @@
-"""Who has to read the files of a configuration: root may check them for a server that is not."""
+"""Checks that the server can access the files that its configuration names.
+
+Root may be validating the configuration of a server that runs as another user.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +17,10 @@ from workers.settings.value_types import parse_endpoint
 
 
 def hidden_from_server(config: Config) -> list[str]:
-    """Sentences about files that root can read, and the owner of `runtime_dir` cannot."""
+    """Return a warning for each file that the owner of `runtime_dir` cannot read.
+
+    The check is only made when running as root.
+    """
     folder = config.node.runtime_dir
     if os.geteuid() != 0 or not folder.exists():
         return []
@@ -24,7 +30,7 @@ def hidden_from_server(config: Config) -> list[str]:
     more = [file for file in (*authorities, *keys) if file]
     try:
         user = pwd.getpwuid(folder.stat().st_uid)
-    except KeyError:  # of a container, or gone
+    except KeyError:  # a container's user, or a deleted one
         return []
     return [
         f"{file} cannot be read by {user.pw_name}, to whom {folder} belongs"
@@ -33,7 +39,7 @@ def hidden_from_server(config: Config) -> list[str]:
 
 
 def missing_music(config: Config) -> Iterator[str]:
-    """A sentence if there is no music for the media engine of this machine."""
+    """Yield a warning if the music-on-hold file of a local media relay does not exist."""
     engines = [each.rpartition(IN_SET)[2].partition("=")[0] for each in config.media.rtpengine]
     is_here = any(ip_address(parse_endpoint(each).host).is_loopback for each in engines)
     if config.media.music and is_here:
@@ -42,11 +48,11 @@ def missing_music(config: Config) -> Iterator[str]:
         except FileNotFoundError:
             yield f"[media] music: there is no {config.media.music} on this machine"
         except OSError:
-            pass  # the engine may be allowed to read it
+            pass  # the media relay may still have permission to read it
 
 
 def _unreadable(files: list[Path], user: pwd.struct_passwd) -> list[Path]:
-    """What this user may not read; root becomes that user for the question."""
+    """Return the files that `user` cannot read. Root switches to that user for the test."""
     groups, group = os.getgroups(), os.getegid()
     try:
         os.setgroups(os.getgrouplist(user.pw_name, user.pw_gid))

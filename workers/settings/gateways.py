@@ -1,4 +1,4 @@
-"""[gateways.NAME]: sets of gateways."""
+"""The `[gateways.NAME]` sections, which define gateway sets."""
 
 import re
 from typing import Annotated, Literal
@@ -31,8 +31,8 @@ def _name(value: str) -> str:
 
 
 def checked_uri(value: str) -> str:
-    """A SIP URI with its scheme; ValueError says what is wrong with it."""
-    value = value.strip().strip('<>"')  # as a header has it
+    """Validate a SIP URI, adding "sip:" if the scheme is missing. Raise ValueError if invalid."""
+    value = value.strip().strip('<>"')  # accept the form used in headers
     uri = value if value.lower().startswith(("sip:", "sips:")) else f"sip:{value}"
     try:
         parse_uri(uri.encode())
@@ -42,7 +42,7 @@ def checked_uri(value: str) -> str:
 
 
 def checked_params(value: str) -> str:
-    """Parameters of a Contact header, each after its semicolon; ValueError for anything else."""
+    """Validate Contact header parameters such as ";reg-id=1". Raise ValueError if invalid."""
     value = value.strip()
     if value and not (value.startswith(";") and value.isprintable()):
         raise ValueError('are no parameters: write ";reg-id=1"')
@@ -72,7 +72,7 @@ GatewayName = Annotated[StrictStr, AfterValidator(_name)]
 
 
 class GatewaySettings(Section):
-    """One gateway of a set."""
+    """Settings for one gateway in a gateway set."""
 
     uri: Annotated[
         StrictStr,
@@ -142,7 +142,7 @@ class GatewaySettings(Section):
 
     @property
     def is_counted(self) -> bool:
-        """Whether its calls have to be tracked: to count them, or to keep their CSeq right."""
+        """True if the gateway needs dialog tracking, for its call limit or for CSeq adjustment."""
         return self.calls > 0 or self.username != ""
 
 

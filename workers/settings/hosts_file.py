@@ -1,4 +1,4 @@
-"""The names of hosts(5): what the system knows without the DNS."""
+"""A parser for the hosts(5) file, which resolves names without DNS."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ HOSTS_FILE = "/etc/hosts"
 
 
 def read_hosts(path: str) -> dict[bytes, tuple[bytes, ...]]:
-    """The names of a hosts(5) file; an unreadable file has none."""
+    """Return the addresses of each name in a hosts(5) file, or {} if it is unreadable."""
     names: dict[bytes, tuple[bytes, ...]] = {}
     try:
         lines = Path(path).read_bytes().splitlines()

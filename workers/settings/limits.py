@@ -1,4 +1,4 @@
-"""What is too much: for a worker, for a pipe, for a source, and for the machine."""
+"""Settings for transaction limits, rate limits, flood protection and overload control."""
 
 from typing import Annotated, Literal, Self
 
@@ -12,7 +12,7 @@ PipeAlgorithm = Literal["TAILDROP", "RED", "SBT", "HISTORY", "NETWORK", "FEEDBAC
 
 
 class LimitSettings(Section):
-    """What one worker takes on."""
+    """Transaction limits of each worker."""
 
     transactions: Annotated[Whole, Field(ge=16, le=10_000_000), LIVE] = 500_000
     """Transactions of a worker, some 2 kB each, and one more for every 2 kB of message; a relayed
@@ -24,7 +24,7 @@ class LimitSettings(Section):
 
 
 class PipeSettings(Section):
-    """A rate limit with a name."""
+    """A named rate limit (a pipe)."""
 
     name: Annotated[StrictStr, Field(min_length=1, max_length=bounds.PIPE_NAME_BYTES)]
     limit: Annotated[Whole, Field(ge=0, le=bounds.PIPE_LIMIT)]
@@ -79,7 +79,7 @@ class RatelimitSettings(Section):
 
 
 class FloodSettings(Section):
-    """Sources that send too much; see docs/limits.md#the-flood-guard."""
+    """Flood protection by source address; see docs/limits.md#the-flood-guard."""
 
     enabled: StrictBool = False
     """Ban them. Name your trunks in `trusted` first."""
@@ -110,12 +110,12 @@ class FloodSettings(Section):
 
     @property
     def bans(self) -> bool:
-        """Whether anybody is to be banned, for whatever reason."""
+        """True if sources can be banned, either for flooding or for wrong passwords."""
         return self.enabled or self.wrong_passwords > 0
 
 
 class OverloadSettings(Section):
-    """See docs/operate.md#overload."""
+    """Overload control; see docs/operate.md#overload."""
 
     target_ms: Annotated[Milliseconds, Field(ge=1, le=1_000), LIVE] = 5
     """How long messages may wait before a worker refuses new work. Less refuses short bursts, more

@@ -1,4 +1,4 @@
-"""The media relays that calls may go by."""
+"""The `[media]` section: the media relays (rtpengine) that calls can be anchored on."""
 
 from typing import Annotated, Final, Literal
 
@@ -8,17 +8,17 @@ from workers.settings.declaration import LIVE, Takes
 from workers.settings.value_types import Section, parse_endpoint
 
 NG_PORT: Final = 2223
-OPENSIPS_PORT: Final = 22222  # that it takes for an engine without one
+OPENSIPS_PORT: Final = 22222  # the port that OpenSIPS assumes if none is given
 HEAVIEST: Final = 1_000
 ENGINES: Final = 64
-IN_SET: Final = " == "  # between the number of a set and an engine of it
+IN_SET: Final = " == "  # separates the set number from the relay's address
 LARGEST_SET: Final = 2**31 - 1
 
 
 def checked_engine(value: object, port: int = NG_PORT) -> object:
-    """An address with a weight, as OpenSIPS writes it too: "1 == udp:192.0.2.7:2223=2".
+    """Normalize a media relay entry in OpenSIPS syntax: "1 == udp:192.0.2.7:2223=2".
 
-    One that names no port has this one.
+    The set number and the weight are optional. `port` is the default port.
     """
     if not isinstance(value, str):
         return value

@@ -1,4 +1,4 @@
-"""This node: its name, its addresses, its processes, and where it tells of itself."""
+"""Settings for the node's identity, listeners, worker processes, log and metrics."""
 
 import re
 from itertools import chain
@@ -30,7 +30,7 @@ METRICS_PORT = 9090
 
 
 class NodeSettings(Section):
-    """This node."""
+    """The node's identity, SIP domains and runtime directory."""
 
     id: Annotated[Whole, Field(ge=1, le=65_535)] = 1
     """Number of this node. Each node of a cluster has its own."""
@@ -56,7 +56,7 @@ class NodeSettings(Section):
 
 
 class ListenSettings(Section):
-    """Where messages come in; docs/transports.md leads to TLS and WebSocket."""
+    """SIP listening addresses; see docs/transports.md for TLS and WebSocket."""
 
     udp: Annotated[tuple[ListenAddress, ...], Field(min_length=1, max_length=64), LIVE] = (
         Endpoint("127.0.0.1", SIP_PORT),
@@ -84,12 +84,12 @@ class ListenSettings(Section):
 
     @property
     def by_transport(self) -> dict[str, tuple[Endpoint, ...]]:
-        """All addresses, by what is spoken there."""
+        """All listening addresses, by transport."""
         return {"udp": self.udp, "tcp": self.tcp, "tls": self.tls, "ws": self.ws, "wss": self.wss}
 
     @property
     def hosts(self) -> list[str]:
-        """Every address of this machine that is named, once."""
+        """The distinct local IP addresses of all listeners."""
         endpoints = chain.from_iterable(self.by_transport.values())
         return list(dict.fromkeys(each.host for each in endpoints))
 
@@ -107,7 +107,7 @@ class ListenSettings(Section):
 
 
 class WorkerSettings(Section):
-    """The processes."""
+    """Worker processes: their number, memory limit and timeouts."""
 
     udp: Annotated[Whole, Field(ge=1, le=64), LIVE] = 2
     """Worker processes. More than one per core gain nothing."""
@@ -139,7 +139,7 @@ class WorkerSettings(Section):
 
 
 class LogSettings(Section):
-    """The log."""
+    """Log level, format and destination."""
 
     level: Annotated[Literal["debug", "info", "notice", "warning", "error"], LIVE] = "info"
     """The least important line that is written. The command `log_level` changes it too."""
@@ -165,7 +165,7 @@ FigureName = Annotated[StrictStr, AfterValidator(_figure), Takes("name")]
 
 
 class MetricSettings(Section):
-    """Figures for Prometheus; see docs/operate.md#metrics."""
+    """Prometheus metrics; see docs/operate.md#metrics."""
 
     listen: Annotated[
         Endpoint | None,

@@ -1,4 +1,4 @@
-"""Registered phones: their table, what they may ask for, how they are reached and known."""
+"""Settings for the location table, the registrar, NAT keepalives and authentication."""
 
 import re
 from typing import Annotated, Literal, Self
@@ -12,7 +12,7 @@ LONGEST_EXPIRES = 2**32 - 1
 
 
 class LocationSettings(Section):
-    """The table of registered phones."""
+    """The location table, which holds the registrations."""
 
     capacity: Annotated[Whole, Field(ge=16, le=100_000_000)] = 100_000
     """Phones (addresses-of-record) that fit, 600 bytes each on disk and in memory. A full table
@@ -24,7 +24,7 @@ class LocationSettings(Section):
 
 
 class RegistrarSettings(Section):
-    """What a REGISTER may ask for: `min_expires` ≤ `default_expires` ≤ `max_expires`."""
+    """Limits for REGISTER requests: `min_expires` ≤ `default_expires` ≤ `max_expires`."""
 
     default_expires: Annotated[WholeSeconds, Field(ge=1, le=LONGEST_EXPIRES), LIVE] = 3_600
     """Granted to a phone that names no time."""
@@ -76,7 +76,7 @@ class RegistrarSettings(Section):
 
 
 class NatSettings(Section):
-    """Phones behind a NAT."""
+    """NAT keepalives for registered phones."""
 
     ping: Annotated[WholeSeconds, Field(ge=0, le=3_600), LIVE] = 30
     """Time between two OPTIONS to each phone behind a NAT; most NATs forget a silent one after 30

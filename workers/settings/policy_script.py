@@ -1,7 +1,7 @@
-"""Loads the routing script: compiles it, runs it once, takes its handlers.
+"""Loads the routing script: compiles it, runs it once and extracts its handlers.
 
-Its code is kept as it was compiled, so that a process that is replaced serves by the same script
-as its siblings whatever has become of the file.
+The compiled code is kept, so that a restarted process runs the same script as the others even if
+the file has changed.
 """
 
 from __future__ import annotations
@@ -26,50 +26,51 @@ if TYPE_CHECKING:
     from proxy.api.server import Work
     from proxy.core.context import ReplyHandler
 
-# To a handler that nothing runs: its script, the script's names, and the question how many.
+# Reference count of an idle handler: the `Script`, its namespace and getrefcount's argument.
 _IDLE_REFERENCES: Final = 3
 
 
 @dataclass(frozen=True, slots=True)
 class Script:
-    """What a routing script has to say."""
+    """A loaded routing script: its handlers and global namespace."""
 
     on_request: Policy
     on_reply: ReplyHandler | None = None
     namespace: dict[str, object] = field(default_factory=dict, repr=False)
-    named: frozenset[str] = field(default=frozenset(), repr=False)  # in it, or in its own modules
+    # names used in the script or its local modules
+    named: frozenset[str] = field(default=frozenset(), repr=False)
 
     @property
     def find_password(self) -> FindPassword | None:
-        """Who knows the passwords, if the script does."""
+        """The script's `find_password` hook, or None if it defines none."""
         return cast("FindPassword | None", self.namespace.get("find_password"))
 
     @property
     def works(self) -> list[Work]:
-        """What it wants to be run by the clock."""
+        """The script's periodic tasks: its functions decorated with `@every`."""
         functions = filter(inspect.isfunction, self.namespace.values())
         return [each for each in functions if hasattr(each, "every")]
 
     @property
     def renames(self) -> bool:
-        """Whether some function of it may hide who calls, by `change_from`."""
+        """True if the script may rewrite the From header with `change_from`."""
         return self._names("change_from")
 
     @property
     def hides(self) -> bool:
-        """Whether some function of it may hide the sides of a call from each other."""
+        """True if the script may use topology hiding or B2BUA mode."""
         return self._names("hide", "stand_between")
 
     @property
     def transfers(self) -> bool:
-        """Whether some function of it may connect who is in a call with somebody else."""
+        """True if the script may transfer or park calls, or use `on_hang_up`."""
         return self._names("transfer", "park", "on_hang_up")
 
     def _names(self, *methods: str) -> bool:
         return not self.named.isdisjoint(methods)
 
     def test_itself(self) -> None:
-        """Run the script's `self_test`, if it has one. Raises ConfigError when that fails."""
+        """Run the script's `self_test`, if it has one. Raise ConfigError if it fails."""
         test = self.namespace.get("self_test")
         if not inspect.isfunction(test):
             return
@@ -83,9 +84,10 @@ class Script:
             raise ConfigError([f"{name}: self_test of the routing script: {error!r}."]) from error
 
     def let_go(self) -> bool:
-        """Free a script that was replaced; False while a call still runs by it.
+        """Free a replaced script. Return False while a request is still running its handler.
 
-        Its functions and its names hold each other, and nothing collects cycles in a worker.
+        Its functions and namespace form a reference cycle, and workers run without the cycle
+        collector.
         """
         if sys.getrefcount(self.on_request) > _IDLE_REFERENCES:
             return False
@@ -94,12 +96,12 @@ class Script:
 
 
 def load_policy(path: Path) -> Script:
-    """The handlers of a script. Raises ConfigError with the file, the line and the fault."""
+    """Compile and run a routing script. Raise ConfigError with file and line on failure."""
     return run_script(compile_script(path), path)
 
 
 def compile_script(path: Path) -> bytes:
-    """The code of a script, as marshal writes it; nothing of it has been run."""
+    """Compile a routing script without running it and return the marshalled code."""
     try:
         return marshal.dumps(compile(source_of(path), str(path), "exec"))
     except OSError as error:
@@ -117,17 +119,18 @@ def compile_script(path: Path) -> bytes:
 
 
 def source_of(path: Path) -> str | bytes:
-    """A script in a form that Python reads."""
+    """Read a script's source in a form that `compile` accepts."""
     source = path.read_bytes()
-    return as_text(source) if b"\0" in source else source  # UTF-16: Python reads the others
+    # UTF-16; Python decodes other encodings itself
+    return as_text(source) if b"\0" in source else source
 
 
 def run_script(code: bytes, path: Path) -> Script:
-    """The handlers of a compiled script. Raises ConfigError when it fails, or has none."""
+    """Run a compiled script and return its handlers. Raise ConfigError if it is invalid."""
     module = ModuleType("sipherd_routing")
     namespace: dict[str, object] = vars(module)
     namespace["__file__"] = str(path)
-    sys.modules[module.__name__] = module  # where dataclasses look for what annotations mean
+    sys.modules[module.__name__] = module  # dataclasses resolve annotations through sys.modules
     try:
         exec(whole := marshal.loads(code), namespace)
     except (Exception, SystemExit) as error:

@@ -1,4 +1,4 @@
-"""Phones that sleep, and who sends the push that wakes them."""
+"""The `[push]` section: push notification services for mobile apps (RFC 8599)."""
 
 import re
 from pathlib import Path
@@ -10,7 +10,7 @@ from workers.settings.declaration import LIVE
 from workers.settings.extras import missing
 from workers.settings.value_types import FilePath, Section, Whole, WholeSeconds, readable_file
 
-APPLE: Final = ("apns", "apns.dev")  # as `pn-provider` names them
+APPLE: Final = ("apns", "apns.dev")  # `pn-provider` values
 GOOGLE: Final = ("fcm",)
 KEY_ID: Final = re.compile(r"AuthKey_(\w+)\.p8")
 
@@ -20,7 +20,7 @@ _TEAM = re.compile(r"[A-Z0-9]{10}")
 
 
 def web_url(value: str) -> str:
-    """The URL of a web server, or nothing."""
+    """Validate an http(s) URL. An empty string is allowed."""
     if value and not _URL.fullmatch(value):
         raise ValueError("must begin with http:// or https://")
     return value
@@ -39,7 +39,7 @@ def _team(value: str) -> str:
 
 
 def _key_file(value: Path) -> Path:
-    """A file for who speaks to Apple or Google itself."""
+    """Validate an APNs or FCM credentials file, and that the push packages are installed."""
     if needs := missing("push", httpx2="httpx2", jwt="PyJWT"):
         raise ValueError(needs)
     return readable_file(value)
@@ -52,7 +52,7 @@ def _apple_key(value: Path) -> Path:
 
 
 class PushSettings(Section):
-    """Apps that sleep are woken by a push (RFC 8599); see docs/mobile.md."""
+    """Push notifications that wake mobile apps (RFC 8599); see docs/mobile.md."""
 
     url: Annotated[StrictStr, AfterValidator(web_url)] = ""
     """The web server that sends pushes: it gets a POST for each. If neither this nor one of the
@@ -96,6 +96,6 @@ class PushSettings(Section):
 
     @property
     def reached(self) -> tuple[str, ...]:
-        """Each `pn-provider` that can be told."""
+        """The `pn-provider` values to which a push notification can be sent."""
         own = (APPLE if self.apple_key else ()) + (GOOGLE if self.google_account else ())
         return tuple(dict.fromkeys(own + (self.services if self.url else ())))

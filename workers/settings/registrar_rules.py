@@ -1,4 +1,4 @@
-"""The registrar's rules as the configuration has them."""
+"""Builds the registrar's runtime rules from the configuration."""
 
 from __future__ import annotations
 
@@ -18,12 +18,12 @@ from workers.settings.value_types import Endpoint
 
 
 def domains_of(child: Child) -> tuple[bytes, ...]:
-    """The configured domains as they stand in URIs."""
+    """Return the configured SIP domains as bytes, for comparison with URIs."""
     return tuple(domain.encode() for domain in child.config.node.domains)
 
 
 def advertised_of(child: Child) -> list[Address]:
-    """What others know the listeners by, those of streams behind the others."""
+    """Return the advertised address of each listener: UDP first, then stream transports."""
     known = {(each.host, each.port): each.advertised or each for each in child.config.listen.udp}
     found = []
     for listener in child.listeners:
@@ -36,9 +36,9 @@ def advertised_of(child: Child) -> list[Address]:
 
 
 def hosts_of(child: Child) -> list[bytes]:
-    """The names of this machine: phones may know their outbound proxy by one.
+    """Return this machine's host names, which phones may use for their outbound proxy.
 
-    These are its host name and those that hosts(5) gives the addresses we listen on.
+    These are the system's host name and the hosts(5) names of the listening addresses.
     """
     addresses = {each.host for each in (*child.listeners, *advertised_of(child))}
     names = [socket.gethostname().lower().encode()]
@@ -47,7 +47,7 @@ def hosts_of(child: Child) -> list[bytes]:
 
 
 def rules_of(child: Child) -> RegistrarRules:
-    """The registrar's rules: those of [registrar], by the same names, and what others say."""
+    """Build the registrar's rules from `[registrar]` and related sections."""
     return RegistrarRules(
         [*domains_of(child), *(one.host for one in (*child.listeners, *advertised_of(child)))],
         hosts=hosts_of(child),
@@ -57,7 +57,7 @@ def rules_of(child: Child) -> RegistrarRules:
 
 
 def options_of(config: Config) -> dict[str, Any]:
-    """What the configuration alone says of them."""
+    """Return the `RegistrarRules` arguments that depend only on the configuration."""
     return {
         **dict(config.registrar),
         "use_domain": config.tells_domains_apart,
@@ -69,7 +69,7 @@ def options_of(config: Config) -> dict[str, Any]:
 
 
 def push_rules_of(config: Config) -> PushRules | None:
-    """How phones are woken; None: they are not."""
+    """Return the push notification rules, or None if push is not configured."""
     settings = config.push
     services = tuple(service.encode() for service in settings.reached)
     if not services:

@@ -1,4 +1,4 @@
-"""Which settings a running server takes over, and which take a restart."""
+"""Determines which settings take effect on reload and which require a restart."""
 
 from __future__ import annotations
 
@@ -10,9 +10,9 @@ from workers.settings.value_types import Section
 
 _CANNOT_CHANGE: Final = "cannot change while the server runs: restart it, or put the old value back"
 
-TABLES: Final = "tables"  # each has a file, which has its capacity
+TABLES: Final = "tables"  # each table has a file whose size depends on its capacity
 
-# Everything else is fixed while the server runs: it shapes files, sockets or processes.
+# All other settings require a restart, because they determine files, sockets or processes.
 LIVE_SETTINGS: Final[dict[str, frozenset[str]]] = {
     section: frozenset(
         name for name, field in model.annotation.model_fields.items() if LIVE in field.metadata
@@ -23,21 +23,25 @@ LIVE_SETTINGS: Final[dict[str, frozenset[str]]] = {
 
 
 def fixed(config: Config) -> dict[str, dict[str, Any]]:
-    """What cannot change while the server runs, in a form that other versions read as well."""
+    """Return the settings that require a restart, in a form that other versions can read."""
     found = {
         section: getattr(config, section).model_dump(mode="json", exclude=live)
         for section, live in LIVE_SETTINGS.items()
     }
-    if not config.flood.enabled:  # else its files are there, whatever wrong_passwords says
+    # with flood protection enabled, its files exist regardless of wrong_passwords
+    if not config.flood.enabled:
         found["flood"]["wrong_passwords"] = config.flood.wrong_passwords > 0
     return {**found, TABLES: {name: each.capacity for name, each in config.tables.items()}}
 
 
 def moved(old: dict[str, dict[str, Any]], config: Config) -> list[str]:
-    """A sentence for each difference between what another version has as `fixed` and `config`."""
+    """Return an error message for each restart-only setting that `config` changes.
+
+    `old` is the result of `fixed` in the running server, which may be another version.
+    """
     now = fixed(config)
     tables = now.pop(TABLES)
-    before = old.get(TABLES, tables)  # 0.1.0 has none
+    before = old.get(TABLES, tables)  # version 0.1.0 has no tables
     names = sorted(tables.keys() | before.keys())
     found = [name for name in names if tables.get(name) != before.get(name)]
     return [f"[{TABLES}.{name}] {_CANNOT_CHANGE}" for name in found] + [
@@ -50,9 +54,10 @@ def moved(old: dict[str, dict[str, Any]], config: Config) -> list[str]:
 
 
 def _differ(old: Any, new: Any, typed: Any) -> bool:
-    """Whether a setting has another value; `typed` is the new one before it was written down.
+    """Return True if a setting changed. `typed` is the new value before serialization.
 
-    That only one version knows a field of it makes no difference, but one more key of a table does.
+    A field that only one version knows is ignored, but an added or removed table key counts as a
+    change.
     """
     if old is None:
         return new is not None
@@ -68,12 +73,13 @@ def _differ(old: Any, new: Any, typed: Any) -> bool:
 
 
 def changes(old: Config, new: Config) -> list[tuple[str, str]]:
-    """(section, setting) of everything in which two configurations differ."""
+    """Return (section, setting) for every difference between two configurations."""
     found = []
     for section in type(old).model_fields:
         ours, theirs = getattr(old, section), getattr(new, section)
         if isinstance(ours, Section):
-            was, now = ours.model_dump(), theirs.model_dump()  # with what others know listeners by
+            # the dumps include advertised addresses
+            was, now = ours.model_dump(), theirs.model_dump()
             found += [(section, name) for name, value in was.items() if now[name] != value]
         elif isinstance(ours, dict):
             names = sorted(ours.keys() | theirs.keys())

@@ -1,4 +1,4 @@
-"""Where requests go: the policy, and what it may ask of name servers and web servers."""
+"""Settings for the routing policy, DNS resolution and HTTP lookups."""
 
 from pathlib import Path
 from typing import Annotated, Self
@@ -20,7 +20,7 @@ from workers.settings.value_types import (
 
 
 def default_script(package: Path) -> Path:
-    """The policy shipped with the program: in the package if installed, else in the sources."""
+    """Return the path of the bundled policy, in the installed package or the source tree."""
     installed = package / "conf" / "routing.py"
     return installed if installed.exists() else package.parent / "conf" / "routing.py"
 
@@ -29,7 +29,7 @@ DEFAULT_SCRIPT = default_script(Path(__file__).resolve().parents[1])
 
 
 class RoutingSettings(Section):
-    """The policy."""
+    """The routing script (policy) and general routing settings."""
 
     script: Annotated[FilePath, AfterValidator(readable_file), LIVE] = DEFAULT_SCRIPT
     """The Python file with `on_request`; see docs/policy.md."""
@@ -74,7 +74,7 @@ class ResolverSettings(Section):
 
 
 class LookupSettings(Section):
-    """The process that asks web servers for the policy."""
+    """The process that performs HTTP requests for the policy."""
 
     enabled: StrictBool = False
     """For `http_get` and `http_post`; `[push]` and `[webhook]` switch it on by themselves. Needs

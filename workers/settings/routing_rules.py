@@ -1,4 +1,4 @@
-"""What a worker routes by, as the configuration has it."""
+"""Builds a worker's routing state from the configuration."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from workers.settings.sections import Config
 
 
 def use_limits(config: Config, worker: WorkerContext) -> None:
-    """How long and how much, and whose calls no limit stops."""
+    """Apply the configured timers, transaction limit and emergency numbers to a worker."""
     worker.emergency = emergency_names(config)
     worker.timer_c = float(config.limits.timer_c_seconds)
     worker.failover = config.resolver.failover_seconds
@@ -27,12 +27,12 @@ def use_limits(config: Config, worker: WorkerContext) -> None:
 
 
 def emergency_names(config: Config) -> EmergencyNames:
-    """What `[routing] emergency` says."""
+    """Return the matcher for the emergency numbers and URNs in `[routing] emergency`."""
     return EmergencyNames([name.encode() for name in config.routing.emergency])
 
 
 def pipes_of(config: Config, pipes: Pipes, counters: Counters) -> Ratelimit:
-    """The shared pipes, and what the configuration says about those it names."""
+    """Build the rate limiter from the shared pipes and the `[ratelimit]` settings."""
     settings = config.ratelimit
     declared = {
         pipe.name: Declared(pipe.limit, number_of(pipe.algorithm or settings.default_algorithm))
@@ -44,7 +44,7 @@ def pipes_of(config: Config, pipes: Pipes, counters: Counters) -> Ratelimit:
 def tables_of(
     config: Config, files: Mapping[str, ScriptRecords], worker: WorkerContext
 ) -> dict[str, ScriptTable]:
-    """What the policy keeps, by the names of its tables."""
+    """Build the policy's key-value tables, by name."""
     writer = Writer(config.node.id, worker.clock, lambda: worker.wall_ms, worker.counters)
     return {
         name: ScriptTable(name, files[name], each.seconds, writer)
@@ -53,7 +53,7 @@ def tables_of(
 
 
 def authentication_rules_of(config: Config, host: bytes) -> AuthenticationRules:
-    """Who has to show a password, and how; `host` is the realm of a server without domains."""
+    """Build the digest authentication rules. `host` is the realm if there are no domains."""
     domains, settings = config.node.domains, config.auth
     numbers = {name.decode(): number for number, name in NAMES.items()}
     return AuthenticationRules(

@@ -1,7 +1,7 @@
-"""Who calls what in a routing script, and in the modules of its own that it imports.
+"""Static analysis of the calls in a routing script and the local modules it imports.
 
-Names are looked up in what the script has become by running, so what is known is known for certain;
-of everything else nothing is said.
+Names are resolved in the namespace of the executed script, so every result is certain. Anything
+that cannot be resolved is reported as unknown.
 """
 
 from __future__ import annotations
@@ -26,12 +26,13 @@ HANDLERS: Final = {
     "on_reply": (Request, Reply),
     "find_password": (Server, bytes, bytes),
 }
-NAMES: Final = {"find_password": "server, name, realm"}  # where the kinds do not tell
+# for handlers whose parameter names do not follow from their types
+NAMES: Final = {"find_password": "server, name, realm"}
 KINDS: Final = {each.__name__: each for each in (Server, Request, Reply)}
 
 
 class Text(NamedTuple):
-    """A file, read, and what its names mean."""
+    """A parsed source file with its global namespace."""
 
     path: Path
     tree: ast.Module
@@ -39,7 +40,10 @@ class Text(NamedTuple):
 
 
 class ScriptCalls:
-    """A script and its modules; `calls` are all calls in them, `kinds` what parameters hold."""
+    """An index of the calls, scopes and types in a routing script and its local modules.
+
+    `calls` lists every call, and `kinds` holds the known parameter types of each function.
+    """
 
     def __init__(self, script: Script, path: Path) -> None:
         self.texts = [Text(path, ast.parse(source_of(path)), script.namespace)]
@@ -48,16 +52,19 @@ class ScriptCalls:
         self._parents: dict[ast.AST, ast.AST] = {}
         self._homes: dict[ast.AST, Text] = {}
         self._functions: dict[tuple[str, int], Function] = {}
-        self._inner: dict[tuple[ast.AST, str], Function] = {}  # within others
-        self._own: dict[ast.AST, set[str]] = {}  # the parameters and variables of each function
-        self._set: dict[ast.AST, set[str]] = {}  # those of them that are assigned to
-        self._given: dict[ast.AST, dict[str, list[ast.expr | None]]] = {}  # and to what; None: ?
+        # nested functions, by enclosing scope and name
+        self._inner: dict[tuple[ast.AST, str], Function] = {}
+        self._own: dict[ast.AST, set[str]] = {}  # parameters and local variables of each function
+        self._set: dict[ast.AST, set[str]] = {}  # the locals that are assigned to
+        # values assigned to each local; None if unknown
+        self._given: dict[ast.AST, dict[str, list[ast.expr | None]]] = {}
         self._types: dict[ast.AST, type | None] = {}
         self.kinds: dict[ast.AST, dict[str, type]] = {}
         self.calls: list[ast.Call] = []
-        self.uses: dict[tuple[ast.AST, str], list[ast.Name]] = {}  # of each function's variables
+        # reads of each function's variables
+        self.uses: dict[tuple[ast.AST, str], list[ast.Name]] = {}
         self.generators: set[ast.AST | None] = set()
-        self.last_await: dict[ast.AST, int] = {}  # the line, in each function
+        self.last_await: dict[ast.AST, int] = {}  # line of each function's last await
         for text in self.texts:
             self._homes[text.tree] = text
             for node in ast.walk(text.tree):
@@ -108,57 +115,59 @@ class ScriptCalls:
             above = self._parents[node]
             whole = above if isinstance(above, ast.Assign | ast.AnnAssign | ast.NamedExpr) else None
             self._give(node, node.id, None if whole is None else whole.value)
-        elif isinstance(name := getattr(node, "name", None), str):  # of `except` and `case`
+        # names bound by `except` and `case`
+        elif isinstance(name := getattr(node, "name", None), str):
             self._give(node, name)
 
     def _give(self, node: ast.AST, name: str, value: ast.expr | None = None) -> None:
-        """A variable of the function around a node gets a value."""
+        """Record an assignment to a variable of the function that encloses `node`."""
         self._given.setdefault(self.function_around(node), {}).setdefault(name, []).append(value)
 
     def parent(self, node: ast.AST) -> ast.AST | None:
-        """What a node is a part of."""
+        """Return an AST node's parent, or None for a module."""
         return self._parents.get(node)
 
     def around(self, node: ast.AST) -> Iterator[ast.AST]:
-        """Everything that a node is a part of, from inside."""
+        """Iterate over an AST node's ancestors, innermost first."""
         above = self._parents.get(node)
         while above is not None:
             yield above
             above = self._parents.get(above)
 
     def home(self, node: ast.AST) -> Text:
-        """The file in which a node stands."""
+        """Return the source file that contains an AST node."""
         return self._homes[[node, *self.around(node)][-1]]
 
     def scopes(self, node: ast.AST) -> Iterator[ast.AST]:
-        """The functions in which a node stands, from inside, then the module."""
+        """Iterate over the functions that enclose a node, innermost first, then the module."""
         scopes = (ast.FunctionDef, ast.AsyncFunctionDef, ast.Lambda, ast.Module)
         return (each for each in self.around(node) if isinstance(each, scopes))
 
     def function_around(self, node: ast.AST) -> ast.AST:
-        """The function in which a node stands; at the top level the module."""
+        """Return the function that encloses a node, or the module at top level."""
         return next(each for each in self.scopes(node) if not isinstance(each, ast.Lambda))
 
     def owner(self, name: ast.Name) -> ast.AST:
-        """The function whose variable a name is, or the module."""
+        """Return the function in which a name is local, or the module for a global."""
         *functions, module = self.scopes(name)
         return next((each for each in functions if name.id in self._own.get(each, ())), module)
 
     def kind(self, node: ast.expr) -> type | None:
-        """Server, Request or Reply, where a name surely stands for one."""
+        """Return `Server`, `Request` or `Reply` if a name certainly holds one, else None."""
         if not isinstance(node, ast.Name):
             return None
         owner = self.owner(node)
-        changes = node.id in self._set.get(owner, ())  # then it may mean something else
+        changes = node.id in self._set.get(owner, ())  # a reassigned parameter may hold anything
         return None if changes else self.kinds.get(owner, {}).get(node.id)
 
     def type_of(self, node: ast.expr) -> type | None:
-        """What an expression within a handler surely gives, be it one of our classes or text.
+        """Return an expression's type if it is certain: a policy API class or a built-in type.
 
-        None besides may be what it gives.
+        The expression may still evaluate to None.
         """
         if node not in self._types:
-            self._types[node] = None  # of a variable that is made from itself
+            # stops the recursion for a variable defined in terms of itself
+            self._types[node] = None
             self._types[node] = self._find_type(node)
         return self._types[node]
 
@@ -176,17 +185,18 @@ class ScriptCalls:
         member = self.member(call.func if isinstance(call, ast.Call) else call)
         if member is None or isinstance(call, ast.Call) == (member.signature is None):
             return None
-        is_outcome = hasattr(member.gives, "__await__")  # which gives itself
+        # awaiting such a result returns the result itself
+        is_outcome = hasattr(member.gives, "__await__")
         return member.gives if is_awaited == member.is_awaited or is_outcome else None
 
     def member(self, node: ast.expr) -> Member | None:
-        """What is known of an attribute of one of our classes."""
+        """Return the signature and type of a policy API attribute, or None if unknown."""
         if not isinstance(node, ast.Attribute) or (owner := self.type_of(node.value)) is None:
             return None
         return members(owner).get(node.attr)
 
     def meaning(self, node: ast.expr) -> object:
-        """What an expression stands for, if it is known without running it; else None."""
+        """Return the value of an expression if it is known without running it, else None."""
         if isinstance(node, ast.Constant):
             return node.value
         if isinstance(node, ast.Name):
@@ -201,7 +211,7 @@ class ScriptCalls:
         return None
 
     def _within(self, function: ast.AST, name: str) -> object:
-        """A function inside a function; for the `self` of a method its class."""
+        """Resolve a local name to a nested function or, for `self`, to the method's class."""
         if inner := self._inner.get((function, name)):
             return inner
         above = self._parents[function]
@@ -210,7 +220,7 @@ class ScriptCalls:
         return None
 
     def called(self, call: ast.Call) -> Function | None:
-        """The function of these files that a call runs."""
+        """Return the definition that a call runs, or None if it is not in the analysed files."""
         meaning = self.meaning(call.func)
         if isinstance(meaning, FunctionType):
             code = meaning.__code__
@@ -218,7 +228,10 @@ class ScriptCalls:
         return meaning if isinstance(meaning, Function) else None
 
     def _pass_on(self, call: ast.Call) -> ast.AST | None:
-        """The function that gets a request or a reply from this call; None: that was known."""
+        """Propagate a call's API argument types to the parameters of the called function.
+
+        Return that function if it gained a new parameter type, otherwise None.
+        """
         given = [(place, self.kind(each)) for place, each in enumerate(call.args)]
         named = [(each.arg, self.kind(each.value)) for each in call.keywords if each.arg]
         if not any(kind for _, kind in (*given, *named)):
@@ -236,7 +249,7 @@ class ScriptCalls:
         return function if news else None
 
     def _is_bound(self, called: ast.expr, function: Function) -> bool:
-        """Whether Python fills the first parameter itself, with an object or its class."""
+        """Return True if the call passes `self` or `cls` implicitly."""
         marks = set(map(ast.unparse, function.decorator_list))
         is_method = (
             isinstance(self._parents[function], ast.ClassDef) and "staticmethod" not in marks
@@ -248,12 +261,12 @@ class ScriptCalls:
 
 
 def is_every(decorator: ast.expr) -> bool:
-    """Whether it has a function run by the clock."""
+    """Return True if a decorator is `@every(...)`, which makes a function periodic."""
     return isinstance(decorator, ast.Call) and ast.unparse(decorator.func).endswith("every")
 
 
 def declared(function: Function, is_top: bool) -> dict[str, type]:
-    """The parameters that are requests or replies: by place in a handler, or as annotated."""
+    """Return a function's API parameter types, by position in a handler or by annotation."""
     arguments = [*function.args.posonlyargs, *function.args.args]
     if is_top and function.name in HANDLERS:
         kinds = HANDLERS[function.name]

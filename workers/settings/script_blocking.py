@@ -1,6 +1,6 @@
-"""What a handler of a routing script must not wait for: it holds up all calls of the worker.
+"""Lint warnings for blocking calls in handlers, which stall all calls of a worker.
 
-Nor does asyncio run there, so what it promises never comes.
+Awaiting asyncio is reported too, because workers run no asyncio event loop.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ DATABASE: Final = "write `await request.sql_query(...)`"
 PROGRAM: Final = "move it to an HTTP service and call `await request.http_post(...)`"
 FILE: Final = "read files at module level"
 VERBS: Final = ("get", "post", "put", "patch", "delete", "head", "request")
-INSTEAD: Final = {  # by package and name
+INSTEAD: Final = {  # advice by (package, function name)
     **{(package, verb): WEB for package in ("requests", "httpx") for verb in VERBS},
     **{
         (package, "connect"): DATABASE
@@ -36,7 +36,7 @@ INSTEAD: Final = {  # by package and name
 
 
 def waits_of(calls: ScriptCalls, call: ast.Call) -> Iterator[tuple[ast.expr, str]]:
-    """The call, and what to write in its place."""
+    """Yield a warning with an alternative if a call in a handler blocks or awaits asyncio."""
     function = calls.function_around(call)
     if not isinstance(function, ast.AsyncFunctionDef) and not calls.kinds.get(function):
         return

@@ -1,8 +1,8 @@
-"""What is surely wrong in a routing script, though it loads: Python would say so at the first call.
+"""Lint errors in a routing script: code that loads but is certain to fail when it runs.
 
-Only what can never work is told: names that nothing defines, handlers that take other arguments,
-attributes and arguments that a request or a reply does not have, what nobody awaits, and what the
-configuration lacks.
+Only definite errors are reported: undefined names, wrong handler signatures, attributes and
+arguments that the policy API does not have, missing `await`, and features that the configuration
+does not enable.
 """
 
 from __future__ import annotations
@@ -35,13 +35,14 @@ from workers.settings.script_warnings import doubts_of, is_starred
 if TYPE_CHECKING:
     from workers.settings.sections import Config
 
-# What may be awaited, and does its work all the same.
+# Methods that may be awaited but also do their work if they are not.
 AT_ONCE: Final = {"http_post", "relay", "send_request", "sql_execute"}
-BY_HAND: Final = {"__await__", "close", "send", "throw"}  # what a test does with a coroutine
+# used by tests that drive a coroutine manually
+BY_HAND: Final = {"__await__", "close", "send", "throw"}
 
 
 class Slip(NamedTuple):
-    """A fault and where it is."""
+    """A lint error in a routing script, with its file and line."""
 
     path: Path
     line: int
@@ -51,10 +52,10 @@ class Slip(NamedTuple):
 def slips_of(
     code: bytes, script: Script, path: Path, config: Config | None = None, doubts: bool = False
 ) -> list[str]:
-    """A sentence for each fault of a script that has been compiled and run, with its line.
+    """Lint a loaded routing script and return one "file:line: message" per finding.
 
-    With a configuration, also for what the script wants of it and it does not have; with `doubts`
-    for what works, and not as anybody can want.
+    With `config`, also report features that the script uses but the configuration lacks. With
+    `doubts`, also report lint warnings.
     """
     calls = ScriptCalls(script, path)
     found = [*_other_arguments(script, path), *_forgotten(calls), *_wrong_calls(calls)]
@@ -69,9 +70,9 @@ def slips_of(
 
 
 def refuse_forgotten(code: bytes, script: Script, path: Path) -> None:
-    """Raise ConfigError for a script that does not await what it asks for: it may let anybody in.
+    """Raise ConfigError if a script omits an `await`, which could bypass authentication.
 
-    Nothing is known of one whose file has become another since it was compiled.
+    The check is skipped if the file has changed since it was compiled.
     """
     try:
         is_here = marshal.loads(compile_script(path)) == marshal.loads(code)
@@ -117,7 +118,7 @@ def _undefined_names(module: CodeType, namespace: dict[str, object], path: Path)
     }
     for code in codes:
         if "NameError" in code.co_names:
-            continue  # it knows that a name may be missing
+            continue  # this code handles a missing name itself
         for step in steps[code]:
             if step.opname == "LOAD_GLOBAL" and step.argval not in known:
                 line = step.positions.lineno if step.positions else None
@@ -126,13 +127,13 @@ def _undefined_names(module: CodeType, namespace: dict[str, object], path: Path)
                 yield Slip(path, line or code.co_firstlineno, sentence)
 
 
-# -- what a request or a reply does not have ------------------------------------------------------
+# -- Unknown attributes and arguments -------------------------------------------------------------
 
 
 def _unknown_attributes(calls: ScriptCalls) -> Iterator[Slip]:
     nodes = [node for text in calls.texts for node in ast.walk(text.tree)]
     attributes = [each for each in nodes if isinstance(each, ast.Attribute)]
-    # What the script sets itself, or asks for by name, may be there.
+    # Attributes that the script assigns, or names in a string, may exist.
     own = {each.attr for each in attributes if _is_set(each)}
     own |= {str(each.value) for each in nodes if isinstance(each, ast.Constant)}
     for each in attributes:
@@ -152,7 +153,7 @@ def _is_set(node: ast.Attribute) -> bool:
 
 
 def _wrong_calls(calls: ScriptCalls) -> Iterator[Slip]:
-    """Calls of a request's or a reply's methods with arguments that these do not take."""
+    """Yield errors for policy API calls with wrong arguments or a needless `await`."""
     for call in calls.calls:
         if not isinstance(call.func, ast.Attribute):
             continue
@@ -178,11 +179,11 @@ def _wrong_calls(calls: ScriptCalls) -> Iterator[Slip]:
             yield Slip(calls.home(call).path, call.lineno, what.replace("is too", "gets too"))
 
 
-# -- what nobody awaits ---------------------------------------------------------------------------
+# -- Missing await --------------------------------------------------------------------------------
 
 
 def _forgotten(calls: ScriptCalls) -> Iterator[Slip]:
-    """What is asked for and never awaited."""
+    """Yield an error for each awaitable that is never awaited."""
     givers = _givers(calls)
     for call in calls.calls:
         wanted = _wants_await(calls, call, givers)
@@ -195,7 +196,7 @@ def _forgotten(calls: ScriptCalls) -> Iterator[Slip]:
 
 
 def _givers(calls: ScriptCalls) -> set[ast.AST]:
-    """The plain functions that return something to await."""
+    """Return the non-async functions that return an awaitable."""
     found: set[ast.AST] = set()
     passed_on = {call: by for call in calls.calls if (by := _returned_by(calls, call))}
     waiting = [by for call, by in passed_on.items() if _wants_await(calls, call, found)]
@@ -211,12 +212,12 @@ def _givers(calls: ScriptCalls) -> set[ast.AST]:
 
 
 def _is_server(calls: ScriptCalls, node: ast.expr) -> bool:
-    """Whether an expression surely stands for the server, with a message or without."""
+    """Return True if an expression is certainly a `Server` or a `Request`."""
     return calls.kind(node) in (Server, Request)
 
 
 def _wants_await(calls: ScriptCalls, call: ast.Call, givers: set[ast.AST]) -> str:
-    """The name of what is called, if its result is something to await."""
+    """Return the name of the called function if it returns an awaitable, otherwise ""."""
     function = call.func
     if isinstance(function, ast.Attribute) and _is_server(calls, function.value):
         member = calls.member(function)
@@ -225,14 +226,14 @@ def _wants_await(calls: ScriptCalls, call: ast.Call, givers: set[ast.AST]) -> st
     called = calls.called(call)
     is_async = isinstance(called, ast.AsyncFunctionDef)
     if called in calls.generators:
-        return ""  # an `async for` goes through it
+        return ""  # a generator is iterated with `async for`, not awaited
     if is_async or called in givers or inspect.iscoroutinefunction(calls.meaning(function)):
         return ast.unparse(function)
     return ""
 
 
 def _returned_by(calls: ScriptCalls, call: ast.Call) -> ast.AST | None:
-    """The plain function that hands the result of a call to its own caller."""
+    """Return the non-async function that directly returns this call's result, or None."""
     node: ast.AST = call
     for above in calls.around(call):
         if isinstance(above, ast.Return):
@@ -245,7 +246,7 @@ def _returned_by(calls: ScriptCalls, call: ast.Call) -> ast.AST | None:
 
 
 def _passes_on(node: ast.AST, part: ast.AST) -> bool:
-    """Whether the value of a part may be that of the whole."""
+    """Return True if the value of `part` can become the value of its parent `node`."""
     if isinstance(node, ast.IfExp):
         return part is not node.test
     return isinstance(node, ast.NamedExpr) or (
@@ -254,13 +255,14 @@ def _passes_on(node: ast.AST, part: ast.AST) -> bool:
 
 
 def _is_forgotten(calls: ScriptCalls, node: ast.AST, at_once: bool) -> bool:
-    """Whether something to await is used as if it were what comes of it, or not at all."""
+    """Return True if an awaitable is discarded, or used as if it were its result."""
     above = calls.parent(node)
     while above is not None and _passes_on(above, node):
         node, above = above, calls.parent(above)
     if isinstance(above, ast.Expr):
         return not at_once
-    if isinstance(above, ast.Return):  # an async function is awaited itself: that gives this
+    # the caller of an async function would get the awaitable, not its result
+    if isinstance(above, ast.Return):
         within = isinstance(calls.function_around(above), ast.AsyncFunctionDef)
         return within and not at_once
     if isinstance(above, ast.Assign | ast.AnnAssign):
@@ -270,19 +272,19 @@ def _is_forgotten(calls: ScriptCalls, node: ast.AST, at_once: bool) -> bool:
 
 
 def _is_never_awaited(calls: ScriptCalls, target: ast.Name, at_once: bool) -> bool:
-    """Whether what a variable keeps is used without ever having been awaited."""
+    """Return True if an awaitable in a variable is unused, or used without being awaited."""
     function = calls.function_around(target)
     uses = calls.uses.get((calls.owner(target), target.id), [])
     if any(isinstance(above, ast.Await) for use in uses for above in calls.around(use)):
         return False
     if any(_is_used_up(calls.parent(use), use) for use in uses):
-        # What a relay has come to may be looked at after waiting for something else.
+        # The result of `relay` may be read after the script has awaited something else.
         return not at_once or calls.last_await.get(function, 0) <= target.lineno
     return not uses and not at_once
 
 
 def _is_used_up(node: ast.AST | None, part: ast.AST) -> bool:
-    """Whether a node looks at a part itself, and hands it to nobody who could await it."""
+    """Return True if `node` uses the value of `part` rather than passing it on."""
     if isinstance(node, ast.Attribute):
         return node.attr not in BY_HAND
     if isinstance(node, ast.Subscript | ast.For | ast.comprehension):
@@ -291,11 +293,11 @@ def _is_used_up(node: ast.AST | None, part: ast.AST) -> bool:
     return isinstance(node, looks | ast.If | ast.IfExp | ast.While | ast.Assert | ast.Match)
 
 
-# -- what the configuration lacks -----------------------------------------------------------------
+# -- Missing configuration ------------------------------------------------------------------------
 
 
 def _missing_settings(calls: ScriptCalls, config: Config) -> Iterator[Slip]:
-    """What a script wants of a configuration that does not have it."""
+    """Yield an error for each API call that needs something the configuration lacks."""
     nodes = (node for text in calls.texts for node in ast.walk(text.tree))
     named = {node.attr for node in nodes if isinstance(node, ast.Attribute)}
     for call in calls.calls:
@@ -305,7 +307,7 @@ def _missing_settings(calls: ScriptCalls, config: Config) -> Iterator[Slip]:
         if name not in WANTED or any(each.arg is None for each in call.keywords):
             continue
         if name == "authorize" and "must_authenticate" in named:
-            continue  # it knows that there may be no [auth]
+            continue  # the script checks whether [auth] is enabled
         signature = members(Request)[name].signature
         assert signature is not None
         takes = signature.parameters
@@ -316,7 +318,7 @@ def _missing_settings(calls: ScriptCalls, config: Config) -> Iterator[Slip]:
 
 
 def remarks_on(script: Script, path: Path, config: Config) -> Iterator[str]:
-    """What works, and perhaps not as somebody expects."""
+    """Yield warnings about media features that the script uses but are not configured."""
     calls = ScriptCalls(script, path)
     for call in find_open_relays(calls):
         yield (
@@ -327,7 +329,8 @@ def remarks_on(script: Script, path: Path, config: Config) -> Iterator[str]:
     called = {
         ast.unparse(call.func).rpartition(".")[2]
         for call in calls.calls
-        if all(each.arg != "music" for each in call.keywords)  # else a media server plays
+        # with `music`, a media server plays it
+        if all(each.arg != "music" for each in call.keywords)
     }
     media = config.media
     has = {"rtpengine": media.rtpengine or media.table, "music": media.music}
@@ -339,7 +342,7 @@ def remarks_on(script: Script, path: Path, config: Config) -> Iterator[str]:
 
 
 def _unknown_tags(script: Script, config: Config, path: Path) -> Iterator[Slip]:
-    """Work by the clock that no node would ever do."""
+    """Yield an error for each `@every` task whose sharing tag is not configured."""
     names = {*config.cluster.tag_names}
     for work in script.works:
         tag = work.every[1]  # type: ignore[attr-defined]
@@ -348,11 +351,11 @@ def _unknown_tags(script: Script, config: Config, path: Path) -> Iterator[Slip]:
             yield Slip(path, work.__code__.co_firstlineno, what)
 
 
-Given = dict[str, object]  # the arguments of a call, None where nobody knows them yet
+Given = dict[str, object]  # a call's arguments by name; None if not statically known
 
 
 def _text(value: object) -> str:
-    """A name as a script may write it; nothing for what is none."""
+    """Return a str or bytes argument as str, or "" for any other value."""
     if isinstance(value, bytes):
         return value.decode(errors="replace")
     return value if isinstance(value, str) else ""

@@ -1,4 +1,4 @@
-"""The modules of its own that a routing script imports, and the names that they all use."""
+"""Finds the local modules that a routing script imports and the names that they use."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ INSTALLED: Final = [Path(sysconfig.get_path(name)) for name in ("stdlib", "purel
 
 
 def named_in(script: CodeType, namespace: dict[str, object]) -> frozenset[str]:
-    """All names and attributes that a script uses, and the functions of its own modules."""
+    """Return all names and attributes used by a script and its local modules' functions."""
     codes = [script]
     for names in modules_of(namespace).values():
         own = [each for each in names.values() if module_name(each) == names["__name__"]]
@@ -27,7 +27,7 @@ def named_in(script: CodeType, namespace: dict[str, object]) -> frozenset[str]:
 
 
 def _codes_of(values: Iterable[object]) -> Iterator[CodeType]:
-    """Of those that are functions, and of the functions that they stand before."""
+    """Yield the code of the functions in `values` and of the functions that they wrap."""
     left, seen = [*values], set()
     while left:
         value = left.pop()
@@ -36,8 +36,9 @@ def _codes_of(values: Iterable[object]) -> Iterator[CodeType]:
         seen.add(id(value))
         if inspect.isfunction(value):
             yield value.__code__
-            for cell in value.__closure__ or ():  # where a decorator keeps what it was given
-                with suppress(ValueError):  # it is empty
+            # a decorator keeps the wrapped function in its closure
+            for cell in value.__closure__ or ():
+                with suppress(ValueError):  # the cell is empty
                     left.append(cell.cell_contents)
         if isinstance(value, staticmethod | classmethod):
             left.append(value.__func__)
@@ -46,7 +47,7 @@ def _codes_of(values: Iterable[object]) -> Iterator[CodeType]:
 
 
 def codes_in(code: CodeType) -> Iterator[CodeType]:
-    """A code, and that of each function and class that is written in it."""
+    """Yield a code object and those of all functions and classes nested in it."""
     yield code
     for each in code.co_consts:
         if isinstance(each, CodeType):
@@ -54,7 +55,10 @@ def codes_in(code: CodeType) -> Iterator[CodeType]:
 
 
 def modules_of(names: dict[str, object]) -> dict[Path, dict[str, object]]:
-    """The modules that a script has from its own people, not from Python, packages or us."""
+    """Return the namespaces of a script's local modules, by file path.
+
+    The standard library, installed packages and sipherd itself are excluded.
+    """
     found: dict[Path, dict[str, object]] = {}
     seen, left = set(), [names]
     while left:
@@ -68,12 +72,12 @@ def modules_of(names: dict[str, object]) -> dict[Path, dict[str, object]]:
             if path.suffix == ".py" and not any(path.is_relative_to(each) for each in INSTALLED):
                 found[path] = vars(module)
                 left.append(vars(module))
-            elif not path.name and hasattr(module, "__path__"):  # a folder without __init__.py
+            elif not path.name and hasattr(module, "__path__"):  # a namespace package
                 left.append(vars(module))
     return found
 
 
 def module_name(value: object) -> str:
-    """Where a function, a class or an object comes from."""
+    """Return the name of the module that defines a function, class or object, or ""."""
     name = getattr(value, "__module__", None)
     return name if isinstance(name, str) else ""

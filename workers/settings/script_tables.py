@@ -1,4 +1,4 @@
-"""[tables.NAME]: what policies keep."""
+"""The `[tables.NAME]` sections, which define the policy's key-value tables."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ TableName = Annotated[StrictStr, AfterValidator(_name)]
 
 
 class TableSettings(Section):
-    """A table of the policy; see docs/policy.md#tables."""
+    """A key-value table for the policy; see docs/policy.md#tables."""
 
     seconds: Annotated[WholeSeconds, Field(ge=0, le=315_360_000), LIVE] = 3_600
     """How long a record lives, counted from its making; 0: for ever."""

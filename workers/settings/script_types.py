@@ -1,4 +1,7 @@
-"""What our own classes have, by their sources: compiled ones tell neither types nor arguments."""
+"""Reads the members of sipherd's classes from their source code, for the script linter.
+
+Compiled classes expose neither types nor signatures at run time.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +21,7 @@ TO_AWAIT: Final = {"Awaitable", "Coroutine"}
 KNOWN: Final[dict[str, type]] = {
     each.__name__: each for each in (bool, bytes, dict, float, int, list, str, tuple)
 } | {"bint": bool, "double": float, "long": int, "Py_ssize_t": int}
-SAME: Final = {  # methods of texts that give another such text
+SAME: Final = {  # str and bytes methods that return the same type
     *("lower", "upper", "strip", "lstrip", "rstrip", "replace", "removeprefix", "removesuffix"),
     *("translate", "zfill"),
 }
@@ -28,16 +31,16 @@ _NONE: Final = Parameter.empty
 
 
 class Member(NamedTuple):
-    """An attribute, or a method with what it takes. None: nobody knows the type."""
+    """An attribute or method of a class: its result type (None if unknown) and signature."""
 
     gives: type | None = None
     signature: Signature | None = None
-    is_awaited: bool = False  # for what it gives
+    is_awaited: bool = False  # the result must be awaited
 
 
 @cache
 def members(kind: type) -> dict[str, Member]:
-    """What a class of ours has, by name."""
+    """Return the attributes and methods of a sipherd class, str or bytes, by name."""
     found: dict[str, Member] = {}
     if kind in (bytes, str):
         changed = {"decode": str, "encode": bytes} | dict.fromkeys(SAME, kind)
@@ -68,7 +71,7 @@ def members(kind: type) -> dict[str, Member]:
 
 
 def _imported(body: list[ast.stmt]) -> Iterator[tuple[str, str]]:
-    """Names and the modules that they come from."""
+    """Yield (name, module) for each name imported with `from ... import`."""
     for node in body:
         if isinstance(node, ast.ImportFrom) and node.module:
             yield from ((each.asname or each.name, node.module) for each in node.names)
@@ -77,7 +80,7 @@ def _imported(body: list[ast.stmt]) -> Iterator[tuple[str, str]]:
 
 
 def _fields(text: str, owner: type, names: Mapping[str, str]) -> dict[str, Member]:
-    """What a .pxd declares."""
+    """Return the public attributes that a .pxd file declares for a class."""
     _, _, body = text.partition(f"cdef class {owner.__name__}")
     return {
         name.strip(): Member(_type(kind, owner, names))
@@ -89,7 +92,7 @@ def _fields(text: str, owner: type, names: Mapping[str, str]) -> dict[str, Membe
 def _written(
     definition: ast.ClassDef, owner: type, names: Mapping[str, str], known: Mapping[str, Member]
 ) -> Iterator[tuple[str, Member]]:
-    """What stands in a class, and what its methods keep in an object."""
+    """Yield the members defined in a class body, including attributes assigned to `self`."""
     for node in ast.walk(definition):
         match node:
             case ast.Attribute(value=ast.Name(id="self"), attr=name, ctx=ast.Store()):
@@ -115,7 +118,7 @@ def _written(
 def _annotated(
     node: ast.expr | None, owner: type, names: Mapping[str, str]
 ) -> tuple[type | None, bool]:
-    """The type that an annotation names, beside None, and whether it has to be awaited."""
+    """Return an annotation's type, ignoring `| None`, and whether it is awaitable."""
     if isinstance(node, ast.Constant) and isinstance(node.value, str):
         node = ast.parse(node.value, mode="eval").body
     if isinstance(node, ast.BinOp):
@@ -130,7 +133,7 @@ def _annotated(
 
 
 def _type(name: str, owner: type, names: Mapping[str, str]) -> type | None:
-    """A class by its name in the module of `owner`."""
+    """Resolve a class name in the module of `owner`. Return None if it is unknown."""
     if name in KNOWN:
         return KNOWN[name]
     module = names.get(name, owner.__module__)
@@ -139,9 +142,9 @@ def _type(name: str, owner: type, names: Mapping[str, str]) -> type | None:
 
 
 def _signature(arguments: ast.arguments, kinds: Mapping[str, type | None]) -> Signature:
-    """What a method takes behind `self`, with the kind of each."""
+    """Build a method's signature without `self`, annotated with the parameter types."""
     places = arguments.posonlyargs + arguments.args
-    first = len(places) - len(arguments.defaults)  # of those that may be left out
+    first = len(places) - len(arguments.defaults)  # index of the first optional parameter
     parameters = [
         Parameter(each.arg, Parameter.POSITIONAL_OR_KEYWORD, default=at if at >= first else _NONE)
         for at, each in enumerate(places)

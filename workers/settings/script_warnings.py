@@ -1,7 +1,7 @@
-"""What a routing script does that nobody can want, though Python does it.
+"""Lint warnings for a routing script: valid Python that is almost certainly a bug.
 
-Text where bytes belong, which never matches; a method that is named and not called; and what holds
-up all calls of a worker. A server that runs goes on with it: only `sipherd check` tells.
+Examples are comparing bytes with str, naming a method without calling it, and blocking calls that
+stall a worker. Only `sipherd check` reports them; a running server still accepts the script.
 """
 
 from __future__ import annotations
@@ -16,13 +16,13 @@ from workers.settings.script_blocking import waits_of
 TEXTS: Final[tuple[type, ...]] = (str, bytes)
 KINDS: Final[dict[type, str]] = {str: "str", bytes: "bytes", int: "an int"}
 TAKEN: Final[dict[object, str]] = {int: "a number", float: "a number", list: "a list"}
-VALUES: Final = {bool, bytes, dict, float, int, list, str, tuple}  # which nobody can call
-TAKE_TEXT: Final = {"decode", "hex"}  # of the methods of bytes
+VALUES: Final = {bool, bytes, dict, float, int, list, str, tuple}  # types that are not callable
+TAKE_TEXT: Final = {"decode", "hex"}  # bytes methods that take str arguments
 Doubt = tuple[ast.expr, str]
 
 
 def doubts_of(calls: ScriptCalls) -> Iterator[Doubt]:
-    """Each with the place where it stands."""
+    """Yield every lint warning as (AST node, message)."""
     for text in calls.texts:
         for node in ast.walk(text.tree):
             if isinstance(node, ast.Compare) and len(node.ops) == 1:
@@ -65,7 +65,7 @@ def _never_matched(calls: ScriptCalls, node: ast.Match) -> Iterator[Doubt]:
 
 
 def _values(calls: ScriptCalls, node: ast.expr) -> list[object]:
-    """What an expression stands for, or each part of what cannot change."""
+    """Return an expression's static value, or those of its elements if it is a collection."""
     if isinstance(node, ast.Tuple | ast.List | ast.Set):
         return [calls.meaning(each) for each in node.elts]
     found = calls.meaning(node)
@@ -73,7 +73,7 @@ def _values(calls: ScriptCalls, node: ast.expr) -> list[object]:
 
 
 def _are_others(values: list[object], kind: type) -> bool:
-    """Whether these are texts, and none of this kind."""
+    """Return True if all values are str or bytes and none is of type `kind`."""
     return bool(values) and {type(each) for each in values} <= {*TEXTS} - {kind}
 
 
@@ -110,7 +110,7 @@ def _not_called(calls: ScriptCalls, node: ast.Attribute) -> Iterator[Doubt]:
 
 
 def _wrong_kind(calls: ScriptCalls, call: ast.Call) -> Iterator[Doubt]:
-    """Text for a number, or for a list of targets."""
+    """Warn about a string passed to a parameter that takes a number or a list."""
     member = calls.member(call.func)
     if member is None or member.signature is None or any(map(is_starred, call.args)):
         return
@@ -133,7 +133,7 @@ def _called_value(calls: ScriptCalls, call: ast.Call) -> Iterator[Doubt]:
 
 
 def is_starred(node: ast.expr) -> bool:
-    """Whether an argument stands for several."""
+    """Return True if a call argument is unpacked with `*`."""
     return isinstance(node, ast.Starred)
 
 
@@ -142,6 +142,6 @@ def _is(node: ast.expr, kind: type) -> str:
 
 
 def _as(kind: type, found: object) -> str:
-    """A text as it has to be written."""
+    """Return the literal that expresses a string as type `kind`, for a suggested fix."""
     text = found.decode(errors="replace") if isinstance(found, bytes) else str(found)
     return text if kind is int else repr(text.encode() if kind is bytes else text)

@@ -1,4 +1,4 @@
-"""The whole configuration file: one frozen model per section."""
+"""The model of the whole configuration file, with one frozen model per section."""
 
 from pathlib import Path
 from typing import Annotated, Any, TypeVar
@@ -40,7 +40,7 @@ AnySection = TypeVar("AnySection", bound=Section)
 
 
 class _Alone:
-    """Has a section checked by itself, if the file names it: its schema takes long to make."""
+    """Validates a section separately, so its slow schema is built only if the file uses it."""
 
     def __get_pydantic_core_schema__(
         self, section: type[Section], handler: GetCoreSchemaHandler
@@ -55,12 +55,12 @@ Alone = Annotated[AnySection, _Alone()]
 
 
 def usual(section: type[AnySection]) -> Any:
-    """What holds where the file does not name a section: there is nothing to check."""
+    """Return a field whose default is the section's defaults, created without validation."""
     return Field(default_factory=section.model_construct)
 
 
 class Config(Section):
-    """The whole file. `path` is where it was read from."""
+    """The whole configuration. `path` is the file that it was read from."""
 
     node: Alone[NodeSettings] = usual(NodeSettings)
     listen: Alone[ListenSettings] = usual(ListenSettings)
@@ -96,9 +96,10 @@ class Config(Section):
 
     @property
     def tells_domains_apart(self) -> bool:
-        """Whether alice of one domain is somebody else than alice of another.
+        """True if equal usernames in different domains are different users.
 
-        Passwords make them two, unless [auth] use_domain says otherwise; without any, they are one.
+        They are when authentication is enabled, unless `[auth] use_domain` is false. Without
+        authentication they are the same user, unless `use_domain` is explicitly set to true.
         """
         return self.auth.use_domain and (
             self.auth.enabled or "use_domain" in self.auth.model_fields_set
@@ -106,33 +107,33 @@ class Config(Section):
 
     @property
     def longest_registration(self) -> int:
-        """The seconds that a contact may last."""
+        """The maximum lifetime of a registered contact, in seconds."""
         longest = self.push.max_expires if self.push.reached else 0
         return max(self.registrar.max_expires, longest)
 
     @property
     def uses_lookups(self) -> bool:
-        """Whether a process is needed that asks web servers."""
+        """True if the lookup process is needed, for HTTP lookups, push or the webhook."""
         return self.lookups.enabled or bool(self.push.reached or self.webhook.url)
 
     @property
     def uses_storage(self) -> bool:
-        """Whether a storage process is needed: a database is named, or something asks for one."""
+        """True if a storage process is needed: a database is configured or a feature uses one."""
         named = "urls" in self.storage.model_fields_set
         asked = self.auth.enabled or self.dialog.uses_database or self.cluster.uses_database
         return named or asked or self.storage.mode != NO_DB
 
     def contents_of(self, member: MemberSettings) -> frozenset[str]:
-        """What a cluster keeps equal: what is asked for, else everything that is switched on."""
+        """Return what a cluster replicates: its `contents`, or else every enabled feature."""
         if member.contents is not None:
             return frozenset(member.contents)
         return frozenset(each.name for each in CONTENTS if each.exists(self))
 
     def replicates(self, content: str) -> bool:
-        """Whether any cluster of this node keeps a table equal on several nodes."""
+        """Return True if any of this node's clusters replicates the given content."""
         return any(content in self.contents_of(each) for each in self.cluster.clusters)
 
     @property
     def folder(self) -> Path:
-        """The folder that relative paths of the file start from."""
+        """The directory against which relative paths in the configuration are resolved."""
         return self.path.parent

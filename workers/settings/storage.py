@@ -1,4 +1,4 @@
-"""Databases, and the calls that are tracked."""
+"""The `[storage]` and `[dialog]` sections: databases and dialog tracking."""
 
 from typing import Annotated, Literal, Self
 
@@ -93,17 +93,17 @@ class StorageSettings(Section):
 
     @property
     def is_shared(self) -> bool:
-        """Whether registrations are in a key-value store, and nowhere else."""
+        """True if registrations are stored in a key-value store instead of SQL."""
         return any(map(product_of, self.urls))
 
     @property
     def sql_urls(self) -> tuple[str, ...]:
-        """The databases that have tables."""
+        """The URLs of the SQL databases, without key-value stores."""
         return tuple(url for url in self.urls if not product_of(url))
 
 
 class DialogSettings(Section):
-    """Tracked calls; see docs/dialogs.md."""
+    """Dialog tracking; see docs/dialogs.md."""
 
     enabled: StrictBool = False
     """Track calls: for limits of calls, call records, lifetimes and gateways with a capacity."""
@@ -190,10 +190,10 @@ class DialogSettings(Section):
 
     @property
     def is_stored(self) -> bool:
-        """Whether calls are written to a database."""
+        """True if dialogs are written to a database."""
         return self.enabled and self.db_mode != NONE
 
     @property
     def uses_database(self) -> bool:
-        """Whether calls or their records are written to one."""
+        """True if dialogs or CDRs are written to a database."""
         return self.is_stored or (self.enabled and self.cdr_tables)

@@ -1,4 +1,4 @@
-"""The settings of streams: [streams] and [tls]."""
+"""The `[streams]` and `[tls]` sections: TCP, TLS and WebSocket connections."""
 
 import resource
 from typing import Annotated, Literal, Self
@@ -16,16 +16,16 @@ from workers.settings.value_types import (
     readable_file,
 )
 
-SPARE_DESCRIPTORS = 1_000  # of a process, beside its connections
-MOST_CONNECTIONS = 131_072  # of one process
+SPARE_DESCRIPTORS = 1_000  # file descriptors that a process needs besides its connections
+MOST_CONNECTIONS = 131_072  # per process
 
-DEFAULT_PORTS = {"http": 80, "https": 443}  # which browsers leave out
+DEFAULT_PORTS = {"http": 80, "https": 443}  # browsers omit these in Origin
 
 
 def page_in(value: str) -> str:
-    """A web page as browsers name it in Origin (RFC 6454 §6.2), however it was written.
+    """Normalize a URL to the form that browsers send in Origin (RFC 6454 §6.2).
 
-    ValueError for what is none: it never matches.
+    Raise ValueError for a value that could never match.
     """
     if "*" in value:
         raise ValueError("has a wildcard: list each page, or leave origins empty for all")
@@ -46,7 +46,7 @@ def page_in(value: str) -> str:
 
 
 def _origin(value: str) -> str:
-    """The same; a server starts with what never matches, and `sipherd check` names it."""
+    """Normalize an origin, but keep an invalid one: only `sipherd check` reports it."""
     try:
         return page_in(value)
     except ValueError:
@@ -58,7 +58,7 @@ ReadableFile = Annotated[FilePath, AfterValidator(readable_file)]
 
 
 def possible_connections() -> int:
-    """As many as there may be descriptors."""
+    """Return how many connections the file descriptor limit allows."""
     files = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
     return max(files - SPARE_DESCRIPTORS, 100)
 
@@ -106,7 +106,7 @@ class StreamSettings(Section):
 
     @property
     def mistakes(self) -> list[str]:
-        """A sentence for each web page that no browser can name."""
+        """An error message for each entry of `origins` that can never match."""
         found = []
         for origin in self.origins:
             try:
@@ -117,14 +117,14 @@ class StreamSettings(Section):
 
 
 class CertificatePair(Section):
-    """A certificate with its chain, and its key."""
+    """The paths of a certificate chain and its private key."""
 
     certificate: ReadableFile
     key: ReadableFile | None = None
 
 
 class TlsSettings(Section):
-    """Certificates; see docs/transports.md."""
+    """TLS certificates, versions and ciphers; see docs/transports.md."""
 
     certificate: Annotated[ReadableFile | None, Field(examples=["/etc/sipherd/fullchain.pem"])] = (
         None
@@ -166,9 +166,9 @@ class TlsSettings(Section):
 
     @property
     def pairs(self) -> tuple[CertificatePair, ...]:
-        """All certificates; the first is shown to whoever names no server."""
+        """All configured certificates. The first is the default for clients without SNI."""
         if self.certificate is None:
             return ()
-        # Not checked anew: whoever renews a file may have taken it away for a moment.
+        # Skip validation, because a file may be missing for a moment during renewal.
         first = CertificatePair.model_construct(certificate=self.certificate, key=self.key)
         return first, *self.more

@@ -1,4 +1,4 @@
-"""Files that people write: the same text, however their editor saved it."""
+"""Reads hand-edited text files, whatever encoding and line endings the editor used."""
 
 from __future__ import annotations
 
@@ -8,10 +8,10 @@ from pathlib import Path
 
 
 def read_text(path: Path) -> str:
-    """The text of a UTF-8, UTF-16 or UTF-32 file, without its byte order mark; lines end in \\n."""
+    """Read a UTF-8, UTF-16 or UTF-32 file, removing the BOM and normalizing newlines."""
     return as_text(path.read_bytes())
 
 
 def as_text(data: bytes) -> str:
-    """The same for what was read already."""
+    """Decode UTF-8, UTF-16 or UTF-32 bytes, removing the BOM and normalizing newlines."""
     return io.StringIO(data.decode(detect_encoding(data)), newline=None).read()

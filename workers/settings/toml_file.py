@@ -1,4 +1,4 @@
-"""A configuration file before its settings are checked: text, data, and where the server runs."""
+"""Reads a configuration file as raw TOML, before its settings are validated."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ ADVICE: Final = {
 
 
 def text_of(path: Path) -> str:
-    """The text of a configuration; a ConfigError says why there is none."""
+    """Read a configuration file's text. Raise ConfigError if it is unreadable."""
     try:
         return read_text(path)
     except OSError as error:
@@ -37,7 +37,7 @@ def text_of(path: Path) -> str:
 
 
 def data_of(path: Path, text: str) -> dict[str, Any]:
-    """What the text of `path` holds; a ConfigError says where it is no TOML."""
+    """Parse a configuration's TOML text. Raise ConfigError with the line of a syntax error."""
     try:
         return tomllib.loads(text)
     except tomllib.TOMLDecodeError as error:
@@ -45,7 +45,10 @@ def data_of(path: Path, text: str) -> dict[str, Any]:
 
 
 def runtime_dir(path: Path) -> Path:
-    """Where the server of this file runs: it goes on while the rest of the file is broken."""
+    """Return a configuration's runtime directory, even if the rest of the file is invalid.
+
+    A running server must stay reachable while its configuration file is broken.
+    """
     path = path.absolute()
     text = text_of(path)
     try:
@@ -56,11 +59,12 @@ def runtime_dir(path: Path) -> Path:
     if not isinstance(value, str):
         line = line_of(find_lines(text), ("node", "runtime_dir"))
         raise ConfigError([f"{path}:{line}: [node] runtime_dir must be the name of a folder."])
-    return Path(os.path.normpath(path.parent / value))  # as the server does: .. follows no link
+    # like the server, resolve .. without following symlinks
+    return Path(os.path.normpath(path.parent / value))
 
 
 def _node_alone(text: str) -> object:
-    """What can be read of [node] runtime_dir in a text that is not TOML as a whole."""
+    """Extract `[node] runtime_dir` from a file that is not valid TOML as a whole."""
     if number := find_lines(text).get(("node", "runtime_dir")):
         with suppress(tomllib.TOMLDecodeError):
             found = tomllib.loads(text.split("\n")[number - 1])
@@ -87,5 +91,7 @@ def _syntax_mistake(path: Path, reason: str, text: str) -> str:
 
 
 def _named(character: str) -> str:
-    """What a character is called, for many look like an ordinary one or like nothing."""
+    """Return a character's Unicode name and code point, since it may be invisible or a
+    lookalike.
+    """
     return f"{unicodedata.name(character, 'the character').lower()} (U+{ord(character):04X})"

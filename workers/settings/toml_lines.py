@@ -1,4 +1,4 @@
-"""Where in a TOML text a key stands: tomllib reads values only, and a mistake needs its line."""
+"""Finds the line numbers of TOML keys for error messages, which tomllib does not provide."""
 
 from __future__ import annotations
 
@@ -14,12 +14,12 @@ Lines = dict[tuple[str, ...], int]
 
 
 def find_lines(text: str) -> Lines:
-    """The line of every table and key of `text`, by path; lines count from 1.
+    """Return the 1-based line number of every table and key in a TOML text, by path.
 
-    The tables of an array have their number in the path, from 0.
+    The path of a table in an array of tables includes its index, counted from 0.
     """
     found: Lines = {}
-    last: dict[tuple[str, ...], int] = {}  # of each array of tables, its latest
+    last: dict[tuple[str, ...], int] = {}  # latest index of each array of tables
     table: tuple[str, ...] = ()
     depth, quotes = 0, ""
     for number, line in enumerate(text.split("\n"), 1):
@@ -48,7 +48,7 @@ def find_lines(text: str) -> Lines:
 
 
 def line_of(found: Lines, path: tuple[str, ...]) -> int | None:
-    """The line of `path`, or of the closest thing around it that has one."""
+    """Return the line of `path` or of its nearest known parent, or None."""
     while path:
         if path in found:
             return found[path]
@@ -57,11 +57,11 @@ def line_of(found: Lines, path: tuple[str, ...]) -> int | None:
 
 
 def _parts(name: str) -> tuple[str, ...]:
-    """What dots divide, but not those in quotes."""
+    """Split a dotted TOML key, leaving dots inside quotes alone."""
     return tuple(part.strip("\"'") for part in re.findall(_PART, name)) or (name,)
 
 
 def _brackets(line: str) -> int:
-    """How many brackets of arrays and inline tables `line` leaves open."""
+    """Return the net number of array and inline table brackets that a line opens."""
     bare = _QUOTED.sub("", line).partition("#")[0]
     return sum(bare.count(mark) for mark in "[{") - sum(bare.count(mark) for mark in "]}")

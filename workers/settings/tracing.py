@@ -1,4 +1,4 @@
-"""Who gets copies of messages."""
+"""The `[trace]` section: sending copies of SIP messages to a HEP collector."""
 
 from typing import Annotated, Final
 
@@ -12,7 +12,7 @@ TRANSPORTS: Final = ("udp", "tcp")
 
 
 def collector(value: str) -> str:
-    """A collector's transport, address and port, all written out; ValueError for what is none."""
+    """Normalize a HEP collector to "transport:address:port". Raise ValueError if invalid."""
     transport, _, address = value.partition(":")
     if transport not in TRANSPORTS:
         raise ValueError('must be as "udp:192.0.2.70:9060" or "tcp:192.0.2.70:9060"')
@@ -20,7 +20,7 @@ def collector(value: str) -> str:
 
 
 class TraceSettings(Section):
-    """Copies of all SIP messages, for Homer; see docs/tracing.md."""
+    """SIP message tracing to Homer (HEP); see docs/tracing.md."""
 
     hep: Annotated[
         Annotated[StrictStr, AfterValidator(collector)] | None,

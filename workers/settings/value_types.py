@@ -1,4 +1,4 @@
-"""What a setting may be: addresses, files, names, numbers, and the base of every section."""
+"""Value types for settings (addresses, paths, names, numbers) and the section base class."""
 
 from __future__ import annotations
 
@@ -39,9 +39,9 @@ _PROFILE = re.compile(r"[A-Za-z0-9_.-]{1,31}")
 
 @dataclass(frozen=True, slots=True)
 class Endpoint:
-    """An address to listen on; `host` is a literal without brackets.
+    """An IP address and port. `host` is a literal without brackets.
 
-    `advertised` is what others reach it by, if that is another: it makes no other endpoint.
+    `advertised` is the public address, if that differs. It is ignored in comparisons.
     """
 
     host: str
@@ -53,7 +53,7 @@ class Endpoint:
 
 
 def parse_endpoint(value: object, default_port: int = SIP_PORT) -> Endpoint:
-    """An Endpoint of "192.0.2.1:5060" or "[2001:db8::1]:5060"; the port may be left out."""
+    """Parse "192.0.2.1:5060" or "[2001:db8::1]:5060". The port is optional."""
     if isinstance(value, Endpoint):
         return value
     if not isinstance(value, str):
@@ -74,7 +74,7 @@ def parse_endpoint(value: object, default_port: int = SIP_PORT) -> Endpoint:
 
 
 def _listen_address(default_port: int, value: object) -> Endpoint:
-    """As parse_endpoint; "10.0.0.5:5060=203.0.113.5:5060" is known to others by the second."""
+    """Parse a listener with an optional advertised address: "10.0.0.5:5060=203.0.113.5:5060"."""
     if not isinstance(value, str) or "=" not in value:
         return parse_endpoint(value, default_port)
     own, _, advertised = value.partition("=")
@@ -149,7 +149,7 @@ def _secret(value: object, info: ValidationInfo) -> object:
 
 
 def readable_file(value: Path) -> Path:
-    """A file that this process may read."""
+    """Return the path if this process can read the file, otherwise raise ValueError."""
     try:
         value.open("rb").close()
     except OSError as error:
@@ -158,7 +158,7 @@ def readable_file(value: Path) -> Path:
 
 
 def possible_folder(value: Path) -> Path:
-    """A folder, or what can become one."""
+    """Return the path if it is a directory or does not exist yet, else raise ValueError."""
     try:
         if value.exists() and not value.is_dir():
             raise ValueError("is not a folder")
@@ -196,6 +196,6 @@ Bytes = Annotated[Whole, Takes("bytes")]
 
 
 class Section(BaseModel):
-    """A table of the file: frozen, unknown keys are mistakes."""
+    """Base class for a configuration section: immutable, and unknown keys are errors."""
 
     model_config = ConfigDict(frozen=True, extra="forbid", defer_build=True)

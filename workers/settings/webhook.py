@@ -1,4 +1,4 @@
-"""The web server that is told what happens, and of what."""
+"""The `[webhook]` section: the URL that receives events, and which events are sent."""
 
 import base64
 import binascii
@@ -30,7 +30,7 @@ KEY_MARK: Final = "whsec_"
 
 
 def key_of(secret: str) -> bytes:
-    """The key that a secret stands for; ValueError for what is none."""
+    """Decode a "whsec_" secret into the signing key. Raise ValueError if it is invalid."""
     try:
         key = base64.b64decode(secret.removeprefix(KEY_MARK), validate=True)
     except binascii.Error:
@@ -49,7 +49,7 @@ def _secret(value: str) -> str:
 
 
 class WebhookSettings(Section):
-    """Events for a web server; see docs/webhook.md."""
+    """Event notifications by HTTP POST; see docs/webhook.md."""
 
     url: Annotated[
         Secret,

@@ -1,6 +1,6 @@
-"""The storage process: the only one that knows a database driver.
+"""The storage process, the only process that uses a database driver.
 
-SQLAlchemy and the driver are imported in the process itself, after the fork: no other carries them.
+SQLAlchemy and the driver are imported after the fork, so no other process loads them.
 """
 
 from __future__ import annotations
@@ -9,5 +9,5 @@ from workers.runtime.child import Child, load_run
 
 
 def run(child: Child) -> int:
-    """Serve databases until asked to stop."""
+    """Run the storage process until it is told to stop, and return the exit status."""
     return load_run("workers.storage.process", "serve")(child)

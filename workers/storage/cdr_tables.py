@@ -1,8 +1,8 @@
-"""Call detail records in the tables `acc` and `missed_calls`, as OpenSIPS fills them.
+"""Copies CDRs to the `acc` and `missed_calls` tables, in the format that OpenSIPS uses.
 
-The file of call detail records has each call once. Each database follows it at its own pace, and
-notes in the same transaction how far it has come. So each call is there once, whatever is killed,
-and a database that was away gets what it lacks.
+The CDR file has one line per call. Each database follows the file at its own pace and stores its
+position in the same transaction as the rows. Every call is therefore written exactly once, even
+after a crash, and a database that was down catches up.
 """
 
 from __future__ import annotations
@@ -24,26 +24,26 @@ from workers.storage.database import BadStatement, Database
 from workers.storage.database_clock import DatabaseClock
 from workers.system.rotated_files import latest_files
 
-LINES: Final = 500  # of one transaction
+LINES: Final = 500  # CDR lines per transaction
 BLOCK_BYTES: Final = 1 << 20
 LOOK_S: Final = 1.0
-REFUSED_S: Final = 30.0  # before a database that does not like our rows is tried again
-SECOND_NOTE: Final = 1 << 30  # added to the id of a node: the row that has `first_ms`
+REFUSED_S: Final = 30.0  # delay before retrying a database that rejected the rows
+SECOND_NOTE: Final = 1 << 30  # added to the node id for the row that stores `first_ms`
 _notes: Final = schema.accounted.c
 
 Detail = Mapping[str, Any]
 
 
 class Place(NamedTuple):
-    """How far a database has come: in the file that begins with this call, at this byte."""
+    """A database's position in the CDR files: a file's first call id and a byte offset."""
 
     first: str
     position: int
-    first_ms: int = 0  # when that call has ended: it tells older files when this one is gone
+    first_ms: int = 0  # end time of that call; identifies older files once this one is deleted
 
 
 def unread(path: Path, place: Place | None) -> tuple[list[Detail], Place | None]:
-    """The next calls behind a place, and the place behind them."""
+    """Read the next batch of CDRs after a position. Return them with the new position."""
     files = _files(path)
     names = [top.first for top, _ in files]
     start = names.index(place.first) if place and place.first in names else 0
@@ -61,9 +61,10 @@ def unread(path: Path, place: Place | None) -> tuple[list[Detail], Place | None]
 
 
 def _files(path: Path) -> list[tuple[Place, Path]]:
-    """The file and those renamed last, the oldest first, each with the place at its top.
+    """List the current and recently rotated CDR files with start positions, oldest first.
 
-    A copy stands right behind what it was made of: elsewhere it would lead back, again and again.
+    A copy of a file is placed right after its original, because otherwise the reader would loop
+    back to it.
     """
     found: dict[Place, list[Path]] = {}
     for file in latest_files(path):
@@ -77,7 +78,7 @@ def _files(path: Path) -> list[tuple[Place, Path]]:
 
 
 def _detail(line: bytes) -> Detail:
-    """What a line says; nothing if it is none of ours."""
+    """Parse one line of the CDR file. Return {} if it is not a sipherd CDR."""
     try:
         detail = orjson.loads(line)
     except orjson.JSONDecodeError:
@@ -86,7 +87,11 @@ def _detail(line: bytes) -> Detail:
 
 
 def row_of(detail: Detail, table: Table, clock: DatabaseClock, plainly: bool) -> dict[str, Any]:
-    """The row of a call. Columns that somebody has added get what the file has by their names."""
+    """Build the `acc` or `missed_calls` row for a CDR.
+
+    Extra columns are filled from the CDR fields or variables of the same name. With `plainly`, text
+    is escaped to ASCII.
+    """
     answered, ms_duration = detail["answer"], round(detail["duration"] * 1_000)
     moment = answered or detail["end"]
     told: dict[str, Any] = {
@@ -101,7 +106,7 @@ def row_of(detail: Detail, table: Table, clock: DatabaseClock, plainly: bool) ->
         "time": clock.as_time(int(moment)),
         "created": clock.as_time(int(detail["start"])),
         "setuptime": int(moment) - int(detail["start"]),
-        "duration": -(-ms_duration // 1_000),  # a second that has begun counts, as with OpenSIPS
+        "duration": -(-ms_duration // 1_000),  # round up to whole seconds, as OpenSIPS does
         "ms_duration": ms_duration,
     }
     row = {}
@@ -118,17 +123,18 @@ def row_of(detail: Detail, table: Table, clock: DatabaseClock, plainly: bool) ->
 
 
 class CallRecords:
-    """Follows the file for every database that has tables."""
+    """Copies new lines of the CDR file to every SQL database."""
 
     def __init__(self, child: Child, databases: list[Database]) -> None:
         self._child = child
         dialog = child.config.dialog
         self._path = dialog.cdr_file if dialog.cdr_tables else None
         self._due = dict.fromkeys(databases, 0.0)
-        self._known: dict[Database, tuple[int, int]] = {}  # the file when a database had all of it
+        # the file's inode and size when each database last caught up
+        self._known: dict[Database, tuple[int, int]] = {}
 
     def tick(self, now: float) -> bool:
-        """Write what is new; whether there may be more at once."""
+        """Write new CDRs to each database that is due. Return True if more may be waiting."""
         more = False
         for database, at in self._due.items():
             if self._path is None or now < at or not database.is_well():
@@ -153,7 +159,10 @@ class CallRecords:
         return more
 
     def _write(self, database: Database) -> bool:
-        """The next calls; if the database refuses them, once more in letters that it surely has."""
+        """Write the next batch of CDRs, retrying in ASCII if the database rejects it.
+
+        Return False if there was nothing to write.
+        """
         try:
             return database.transaction(self._follow)
         except BadStatement:
@@ -166,13 +175,13 @@ class CallRecords:
         ours = _notes.id.in_((node, node + SECOND_NOTE))
         query = select(_notes.first, _notes.position).where(ours).order_by(_notes.id)
         notes = connection.execute(query).all()
-        first_ms = notes[1].position if len(notes) > 1 else 0  # earlier versions have one row
+        first_ms = notes[1].position if len(notes) > 1 else 0  # earlier versions wrote only one row
         noted = Place(notes[0].first, notes[0].position, first_ms) if notes else None
         details, place = unread(self._path, noted)
-        if place is None or place == noted:  # lines that are none of ours are passed over as well
+        if place is None or place == noted:  # foreign lines also advance the position
             return False
         for table, rows in self._rows(connection, details, plainly):
-            # A statement has the columns of its first row, and not every call has every variable.
+            # A bulk insert uses the columns of its first row, and calls differ in their variables.
             for _, alike in groupby(rows, key=tuple):
                 connection.execute(insert(table), list(alike))
         connection.execute(delete(schema.accounted).where(ours))

@@ -1,4 +1,4 @@
-"""What may be away: whether it may be asked now, and how it is found out that it is back."""
+"""Circuit breaker and recovery probing for databases that can go down."""
 
 from __future__ import annotations
 
@@ -12,37 +12,38 @@ from workers.runtime.logs import Log
 
 FIRST_DELAY_S: Final = 0.25
 LONGEST_DELAY_S: Final = 5.0
-STREAK_S: Final = 60.0  # failures this near to each other are one trouble, whatever was between
+STREAK_S: Final = 60.0  # failures this close together extend one backoff, despite successes between
 
 
 class Unavailable(Exception):
-    """The database cannot be asked now; the breaker knows until when."""
+    """The database cannot be used now. Its circuit breaker schedules the next attempt."""
 
 
 class Breaker:
-    """Whether a database may be asked, and when one that failed is tried again.
+    """A circuit breaker that decides whether a database may be used and when to retry it.
 
-    Closed: asked. Open: left alone until a moment that moves away with every failed try.
+    Closed: the database is used. Open: it is left alone for a delay that grows with each failed
+    attempt.
     """
 
     def __init__(self, uniform: Callable[[], float]) -> None:
-        self._uniform = uniform  # 0 to 1: nodes that lost one database must not come back as one
+        self._uniform = uniform  # jitter from 0 to 1, so that nodes do not all reconnect at once
         self.failures = 0
         self.streak = 0
         self.failed_at = 0.0
         self.retry_at = 0.0
-        self.allowed = True  # what the operator says (db_set)
+        self.allowed = True  # set by the operator with db_set
 
     def may_try(self, now: float) -> bool:
-        """Whether the database may be asked at all now."""
+        """Return True if the database is allowed and is either up or due for a retry."""
         return self.allowed and (self.failures == 0 or now >= self.retry_at)
 
     def succeeded(self) -> None:
-        """It answered."""
+        """Record a successful operation, which closes the breaker."""
         self.failures = 0
 
     def failed(self, now: float) -> None:
-        """It could not be reached, or could not serve anybody."""
+        """Record a failure and schedule the next attempt with exponential backoff."""
         self.streak = self.streak + 1 if now - self.failed_at < STREAK_S else 1
         delay = min(LONGEST_DELAY_S, FIRST_DELAY_S * 2.0 ** min(self.streak - 1, 10))
         self.failures += 1
@@ -50,33 +51,40 @@ class Breaker:
         self.retry_at = now + delay * (0.5 + self._uniform() / 2)
 
     def try_again(self) -> None:
-        """Forget when it failed last (`db_set ... ignore_retries`)."""
+        """Allow an immediate retry (`db_set ... ignore_retries`)."""
         self.retry_at = 0.0
 
 
 class Reachable:
-    """A database of any kind, by the name that may be shown. The kinds say how to `knock`."""
+    """Base class for a database of any kind, with a circuit breaker and recovery probe.
+
+    `name` is safe to log. Subclasses implement `Reachable.knock`.
+    """
 
     def __init__(self, name: str, log: Log) -> None:
         self.name = name
         self.log = log
         self.breaker = Breaker(random.random)
         self.last_error = ""
-        self.repeated = 0  # what lost against somebody else, and was done again
-        self._is_told = False  # that it is away
-        self._takes_no_changes = False  # which is why it is
-        self._probe: bool | None = None  # None: not under way; False: it is; True: it succeeded
+        self.repeated = 0  # operations retried after a conflict
+        self._is_told = False  # whether the outage has been logged
+        self._takes_no_changes = False  # whether a failed write caused the outage
+        # None: no probe; False: probe running; True: probe succeeded
+        self._probe: bool | None = None
 
     def knock(self) -> str:
-        """Try it on a connection of its own, in a thread; what went wrong, if anything."""
+        """Test the database on a separate connection. Return the error, or "" on success.
+
+        This runs in a background thread.
+        """
         raise NotImplementedError
 
     def drop_connection(self) -> None:
-        """Let go of the connection: the next work makes another."""
+        """Close the connection. The next operation opens a new one."""
         raise NotImplementedError
 
     def is_well(self) -> bool:
-        """Whether it may be asked: one that was away is first tried by a thread beside us."""
+        """Return True if the database may be used, starting a background probe if it was down."""
         if not self.breaker.failures or self._probe is True:
             return self.breaker.allowed
         if self._probe is None and self.breaker.may_try(time.monotonic()):
@@ -93,14 +101,15 @@ class Reachable:
             self._probe = True
 
     def give_up(self, error: str) -> None:
-        """It answers, and cannot be worked with all the same."""
+        """Mark the database as down because it responds but is unusable."""
         self.last_error = error
         self.went_away(changing=True)
 
     def answered(self, changed: bool = False) -> None:
-        """It has done what it was asked, or `changed` something.
+        """Record a successful operation. `changed` says whether it was a write.
 
-        One that refuses changes, such as a full or read-only one, is not back when it can be read.
+        A database that rejects writes, such as a full or read-only one, is not reported as
+        recovered after a mere read.
         """
         if self._is_told and (changed or not self._takes_no_changes):
             self.log.notice("database is back", database=self.name)
@@ -109,7 +118,10 @@ class Reachable:
         self._probe = None
 
     def went_away(self, changing: bool = False) -> None:
-        """It could not: `last_error` says why. It was `changing` something, or only asked."""
+        """Record a failed operation, described by `last_error`, and open the breaker.
+
+        `changing` says whether the operation was a write.
+        """
         self._takes_no_changes |= changing
         if not self._is_told:
             self._is_told = True
@@ -119,5 +131,5 @@ class Reachable:
         self.breaker.failed(time.monotonic())
 
     def close(self) -> None:
-        """Let go of everything."""
+        """Close the connection and release all resources."""
         self.drop_connection()

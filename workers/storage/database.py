@@ -1,4 +1,4 @@
-"""One SQL database: its engine, its one connection, and transactions on it."""
+"""One SQL database: its SQLAlchemy engine, its single connection and transactions."""
 
 from __future__ import annotations
 
@@ -23,36 +23,37 @@ from workers.storage.database_errors import Fault, fault_of, keep_state, sentenc
 from workers.storage.row_writer import kind_of
 
 CONNECT_S: Final = 2
-LONGEST_CALL_S: Final = 4  # below [workers] hang_seconds, so that a silent server costs no process
+# below [workers] hang_seconds, so a hung database does not get the process killed
+LONGEST_CALL_S: Final = 4
 RETRIES: Final = 5
-REPEAT_S: Final = 2.0  # later than this nothing is tried again: the process must be heard of
-TRUSTED_S: Final = 30.0  # a firewall may have forgotten a connection that was unused for longer
-SILENCE_S: Final = 5  # in the midst of a transaction, before the database takes it back
-LOCKED_S: Final = 1  # for rows of another transaction
+REPEAT_S: Final = 2.0  # no retries after this long, so that the heartbeat stays current
+TRUSTED_S: Final = 30.0  # a firewall may have dropped a connection that was idle for longer
+SILENCE_S: Final = 5  # idle time within a transaction before the database rolls it back
+LOCKED_S: Final = 1  # wait for rows locked by another transaction
 SQLITE_BUSY_MS: Final = 1_000
-SQLITE_STEPS: Final = 10_000  # between two looks at the clock
+SQLITE_STEPS: Final = 10_000  # SQLite VM steps between deadline checks
 CHANGING: Final = ("INSERT", "UPDATE", "DELETE", "REPLACE")
 SLOW_S: Final = SLOW_US / 1_000_000
-BEGAN: Final = "began"  # a statement on a connection
+BEGAN: Final = "began"  # key in `connection.info` for a statement's start time
 DRIVERS: Final = {"mysql": "mysqldb", "mariadb": "mysqldb", "postgresql": "psycopg"}
 
 Result = TypeVar("Result")
 
 
 class BadStatement(Exception):
-    """The database refuses this statement, and will the next time."""
+    """The database rejected a statement, and a retry would fail too."""
 
 
 class BadSchema(BadStatement):
-    """A table or a column is not there."""
+    """A table or column does not exist."""
 
 
 class TooSlow(BadStatement):
-    """The database has ended a question that took longer than it may."""
+    """The database aborted a query that exceeded its time limit."""
 
 
 class UnknownLetters(BadStatement):
-    """A text has letters that the column's character set lacks: no row can have it."""
+    """A string has characters outside the column's character set, so no row can contain it."""
 
 
 REFUSALS: Final = {
@@ -64,11 +65,13 @@ REFUSALS: Final = {
 
 
 class Database(Reachable):
-    """A URL, its connection, and its breaker; one for `reading` writes nothing.
+    """An SQL database with one connection and a circuit breaker.
 
-    One `of_policies` gets statements that may be wrong in any way, as one for reading does.
+    With `reading`, the connection is read-only. With `reading` or `of_policies`, statements come
+    from a policy and may be invalid in any way.
 
-    `breathe` is called before each statement: many slow ones are no reason to end the process.
+    `breathe` is called before each statement to update the heartbeat, so that many slow statements
+    do not get the process killed.
     """
 
     def __init__(
@@ -89,14 +92,14 @@ class Database(Reachable):
         self._connection: Connection | None = None
         self._used_at = 0.0
         self._at_commit = False
-        self._changes = False  # whether the transaction does
+        self._changes = False  # whether the current transaction modifies data
         event.listen(self.engine, "before_cursor_execute", self._note_change)
 
     def transaction(self, work: Callable[[Connection], Result], asks: bool = False) -> Result:
-        """Do `work` in one transaction; repeated when it lost against another one.
+        """Run `work` in a transaction, retrying after a conflict with another transaction.
 
-        Unavailable when the database is away, BadStatement when it does not like `work`. Work that
-        only `asks` is not repeated when it took too long.
+        Raise Unavailable if the database is down and `BadStatement` if it rejects a statement. With
+        `asks`, the work is a read-only query and is not retried after a timeout.
         """
         if not self.is_well():
             raise Unavailable(self.last_error)
@@ -105,9 +108,9 @@ class Database(Reachable):
         for attempt in range(1, RETRIES + 1):
             try:
                 result = self._attempt(work)
-            except OverflowError as error:  # SQLite takes no number of more than 64 bits
+            except OverflowError as error:  # SQLite cannot store integers above 64 bits
                 raise BadStatement(str(error)) from None
-            except UnicodeEncodeError as error:  # nor does the `charset` in a URL have all letters
+            except UnicodeEncodeError as error:  # the URL's `charset` cannot encode the text
                 raise UnknownLetters(str(error)) from None
             except SQLAlchemyError as error:
                 fault = self._fault_of(error, asks)
@@ -127,7 +130,7 @@ class Database(Reachable):
         raise Unavailable(self.last_error)
 
     def knock(self) -> str:
-        """Ask for nothing much."""
+        """Probe the database with SELECT 1. Return the error message, or "" on success."""
         try:
             with self.engine.connect() as connection:
                 connection.exec_driver_sql("SELECT 1").all()
@@ -136,13 +139,13 @@ class Database(Reachable):
         return ""
 
     def fetch(self, statement: Executable, **values: Any) -> Sequence[Any]:
-        """The rows of one query."""
+        """Run one query in a transaction and return its rows."""
         return self.transaction(
             lambda connection: connection.execute(statement, values).all(), asks=True
         )
 
     def bound(self, connection: Connection, seconds: float, rows: int) -> None:
-        """Let the database end a query that takes longer, and send no more rows than so many."""
+        """Make the database limit the run time of queries and, on MySQL, the rows returned."""
         until = time.monotonic() + seconds
         driver: Any = connection.connection.driver_connection
         if self.url.get_backend_name() == "sqlite":
@@ -158,15 +161,15 @@ class Database(Reachable):
         connection.exec_driver_sql(f"SET SESSION sql_select_limit = {rows}, SESSION {limit}")
 
     def close(self) -> None:
-        """Let go of the connection."""
+        """Close the connection and dispose of the engine."""
         super().close()
         self.engine.dispose()
 
     def _fault_of(self, error: SQLAlchemyError, asks: bool) -> Fault:
-        """What to do about an error.
+        """Classify a database error to decide how to handle it.
 
-        One that is unclear is a failure of our own statements, which are right. Those of policies
-        may be wrong in any way.
+        An unknown error counts as an outage for sipherd's own statements, which are known to be
+        valid, and as a bad statement for those of a policy.
         """
         fault = fault_of(error)
         if fault is Fault.SLOW and not asks:
@@ -179,7 +182,7 @@ class Database(Reachable):
         self._changes |= statement.startswith(CHANGING)
 
     def _attempt(self, work: Callable[[Connection], Result]) -> Result:
-        """Do `work` and commit it: on a new connection if ours was closed while nobody used it."""
+        """Run `work` and commit, reconnecting if the connection was closed while idle."""
         began = time.monotonic()
         if self._connection is not None and began < self._used_at + TRUSTED_S:
             try:
@@ -194,10 +197,12 @@ class Database(Reachable):
 
     def _commit(self, connection: Connection, work: Callable[[Connection], Result]) -> Result:
         self._at_commit = False
-        connection.execution_options(skip_user_error_events=False)  # as inspect() leaves it
+        # reset what inspect() leaves set
+        connection.execution_options(skip_user_error_events=False)
         with connection.begin():
             result = work(connection)
-            self._at_commit = True  # if this fails, nobody knows whether it was written
+            # if the commit fails, it is unknown whether the data was written
+            self._at_commit = True
         self._used_at = time.monotonic()
         return result
 
@@ -209,7 +214,7 @@ class Database(Reachable):
             self.drop_connection()
 
     def drop_connection(self) -> None:
-        """Close it, in whatever state it is."""
+        """Close the connection, whatever its state."""
         connection, self._connection = self._connection, None
         if connection is None:
             return
@@ -221,7 +226,7 @@ class Database(Reachable):
 
 
 def make_engine(url: URL, reading: bool = False, longest_s: int = LONGEST_CALL_S) -> Engine:
-    """An engine with one connection whose every call ends, answered or not."""
+    """Create an unpooled SQLAlchemy engine whose calls all have a timeout."""
     make = MAKERS.get(url.get_backend_name(), _mysql_engine)
     return make(url, reading, longest_s)
 
@@ -249,7 +254,7 @@ def _mysql_engine(url: URL, reading: bool, longest_s: int) -> Engine:
         "write_timeout": longest_s,
         "charset": "utf8mb4",
     }
-    # one connection for the work, one for the thread that tries whether a server is back
+    # one connection for the work, and one for the thread that probes a server that is down
     asked = {name: value for name, value in arguments.items() if name not in url.query}
     engine = create_engine(url, connect_args=asked, poolclass=NullPool)
     event.listen(engine, "connect", _prepare_reader if reading else _prepare_writer)
@@ -266,8 +271,8 @@ def _prepare_reader(connection: Any, _record: Any) -> None:
 
 
 def _prepare_writer(connection: Any, _record: Any) -> None:
-    """Let no rows stay locked by a server that was cut off, and wait for none that others lock."""
-    ends = f"wait_timeout = {TRUSTED_S:.0f}"  # MySQL knows no other
+    """Set MySQL timeouts so that a disconnected node holds no locks and lock waits are short."""
+    ends = f"wait_timeout = {TRUSTED_S:.0f}"  # MySQL has no idle transaction timeout
     if "MariaDB" in connection.get_server_info():
         ends = f"idle_transaction_timeout = {SILENCE_S}"
     with connection.cursor() as cursor:
@@ -275,7 +280,7 @@ def _prepare_writer(connection: Any, _record: Any) -> None:
 
 
 def _prepare_sqlite(connection: Any, _record: Any) -> None:
-    connection.isolation_level = None  # transactions begin when we say so
+    connection.isolation_level = None  # transactions are begun explicitly
     connection.text_factory = _lenient
     for pragma in ("journal_mode=WAL", "synchronous=FULL", f"busy_timeout={SQLITE_BUSY_MS}"):
         connection.execute(f"PRAGMA {pragma}")
@@ -289,7 +294,7 @@ def _prepare_sqlite_reader(connection: Any, _record: Any) -> None:
 
 
 def _unbind(connection: Connection) -> None:
-    """Forget how long the last query might take: that may be over, and would end a BEGIN."""
+    """Clear the previous query's deadline, which may have passed and would abort BEGIN."""
     driver: Any = connection.connection.driver_connection
     driver.set_progress_handler(None, 0)
 
@@ -299,7 +304,7 @@ def _begin_deferred(connection: Connection) -> None:
 
 
 def _lenient(text: bytes) -> str:
-    """A text that somebody has stored, UTF-8 or not: no row may make all others unreadable."""
+    """Decode stored text, replacing invalid UTF-8 so that one bad row cannot fail a query."""
     return text.decode("utf-8", "replace")
 
 
@@ -308,13 +313,13 @@ def _begin_immediate(connection: Connection) -> None:
 
 
 def shown(url: URL) -> str:
-    """A URL as it may be shown: without passwords, which drivers also take behind its ?."""
+    """Render a URL for logging, without passwords, including those in query parameters."""
     hidden = [name for name in url.query if "passw" in name.lower()]
     return url.difference_update_query(hidden).render_as_string(hide_password=True)
 
 
 def count_statements(counters: Counters, engines: Engine | type[Engine] = Engine) -> None:
-    """Count what all databases of this process are asked, and what takes them long."""
+    """Register event hooks that count all SQL statements and the slow ones."""
 
     def begins(connection: Connection, *_: Any) -> None:
         counters.add(SQL_TOTAL_QUERIES)

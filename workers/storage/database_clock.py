@@ -1,9 +1,9 @@
-"""The time of a database, which all servers agree on that share it, whatever their own zones are.
+"""The database's clock, a common time base for all nodes regardless of their time zones.
 
-`last_modified` is a DATETIME, which has no zone. It is written in the zone of the database server,
-where NOW() is as well; beside rows of OpenSIPS in the local time of this machine, as OpenSIPS does.
-What is later than what is decided by versions, which count from one moment everywhere and know no
-summer time.
+`last_modified` is a DATETIME without a zone. It is written in the database server's zone, like
+NOW(). If the table also has rows from OpenSIPS, it is written in this machine's local time, as
+OpenSIPS does. The order of changes is decided by versions instead, which are independent of time
+zones and daylight saving time.
 """
 
 from __future__ import annotations
@@ -33,30 +33,31 @@ ASK: Final = {"mysql": ASK_MYSQL, "sqlite": ASK_SQLITE, "postgresql": ASK_POSTGR
 
 
 class DatabaseClock:
-    """One database's time and zone, as it has said last."""
+    """Converts between Unix time and DATETIME values, using one database's UTC offset."""
 
     def __init__(self, dialect: Dialect) -> None:
         self._ask = text(ASK[kind_of(dialect)])
-        self._offset = 0  # seconds east of Greenwich
-        self.is_local = False  # whether times are those of this machine
+        self._offset = 0  # seconds east of UTC
+        self.is_local = False  # True: DATETIME values use this machine's local time
 
     def read(self, connection: Connection) -> int:
-        """Its time in seconds; its zone is as it says now."""
+        """Query the database's Unix time and return it, updating the stored UTC offset."""
         now, offset = connection.execute(self._ask).one()
         self._offset = offset or 0
         return int(now)
 
     def as_time(self, seconds: int) -> str:
-        """Wall seconds as a DATETIME."""
+        """Format a Unix time as a DATETIME string."""
         if self.is_local:
             return _written(seconds + time.localtime(seconds).tm_gmtoff)
         return _written(seconds + self._offset)
 
     def as_seconds(self, value: Any) -> int:
-        """A DATETIME as wall seconds; 0 for what is none, such as MySQL's 0000-00-00."""
+        """Convert a DATETIME to Unix time. Return 0 if invalid, such as MySQL's 0000-00-00."""
         seconds = _read(value)
         if seconds and self.is_local:
-            return seconds - time.localtime(seconds).tm_gmtoff  # wrong for hours, once a year
+            # inexact for some hours around a daylight saving change
+            return seconds - time.localtime(seconds).tm_gmtoff
         return seconds - self._offset if seconds else 0
 
 

@@ -1,6 +1,7 @@
-"""The databases of a node as one: db_virtual's job, with fail-back and without losing writes.
+"""A node's databases as one, like OpenSIPS db_virtual but with failback and no lost writes.
 
-Where a key-value store is among them, registrations are there alone, and all else in SQL.
+If one of them is a key-value store, it alone holds the registrations, and everything else is in
+SQL.
 """
 
 from __future__ import annotations
@@ -26,20 +27,21 @@ from workers.storage.mirrored_table import FollowedTable
 from workers.storage.record_store import kind_of_store
 from workers.storage.store_group import FollowedStore, StoreGroup
 
-UNDER_WAY_S: Final = 60  # a change has its version before it is in the table, and noted
+# margin, because a change gets its version before it is committed and queued
+UNDER_WAY_S: Final = 60
 
 Result = TypeVar("Result")
 
 
 class DatabaseSet:
-    """The databases of a node, in the order of their URLs."""
+    """All databases of a node, in the order of their URLs."""
 
     def __init__(self, child: Child) -> None:
         settings = child.config.storage
         self.child = child
         self.policy = settings.policy
         self.loaded: set[int] = set()
-        self.databases: list[Database] = []  # those that know SQL
+        self.databases: list[Database] = []  # SQL databases only
         self.stores: list[FollowedStore] = []
         shared: list[FollowedStore] = []
         is_shared = any(map(product_of, settings.urls))
@@ -61,22 +63,22 @@ class DatabaseSet:
             for kind, stores in ((SharedGroup, shared), (StoreGroup, others))
             if stores
         ]
-        self.read_at = 0  # until then, in wall seconds, all changes have been noted
+        self.read_at = 0  # Unix time up to which all changes have been queued
         self._turn = 0
 
-    # -- questions -------------------------------------------------------------------------------
+    # -- Queries ---------------------------------------------------------------------------------
 
     def fetch(self, statement: Executable, **values: Any) -> Sequence[Any]:
-        """The rows of a query, from whichever database can answer; Unavailable when none can.
+        """Run a query on the first database that responds. Raise Unavailable if none does.
 
-        Who has no SQL database has no rows.
+        Without any SQL database, the result is empty.
         """
         if not self.databases:
             return []
         return self._first(lambda database: database.fetch(statement, **values))
 
     def transaction(self, work: Callable[[Connection], Result]) -> Result:
-        """A transaction on the database in use; Unavailable when there is none."""
+        """Run a transaction on the first available database. Raise Unavailable if there is none."""
         return self._first(lambda database: database.transaction(work), rotate=False)
 
     def _first(self, ask: Callable[[Database], Result], rotate: bool = True) -> Result:
@@ -92,37 +94,40 @@ class DatabaseSet:
                 reason = error
         raise reason
 
-    # -- tables that are followed ----------------------------------------------------------------
+    # -- Mirrored tables -------------------------------------------------------------------------
 
     @property
     def followed(self) -> list[FollowedTable[Any]]:
-        """Every table of every database."""
+        """All mirrored tables of all databases."""
         return [each for store in self.stores for each in store.followed]
 
     @property
     def active(self) -> list[FollowedStore]:
-        """The databases that are written to."""
+        """The databases that currently receive writes."""
         return [store for group in self.groups for store in group.active]
 
     @property
     def is_served(self) -> bool:
-        """Whether there is one for everything."""
+        """True if every group of databases has at least one active database."""
         return all(group.active for group in self.groups)
 
     def has_loaded(self, tables: set[int]) -> bool:
-        """Whether these have been read: nobody waits for one kind that is away beside another."""
+        """Return True if these tables are loaded from their databases.
+
+        With both SQL and key-value groups, the tables of a group that is down are not waited for.
+        """
         missing = tables - self.loaded
         if len(self.groups) == 1:
             return not missing
         return not any(group.holds(missing) and not group.is_away for group in self.groups)
 
     def choose(self) -> None:
-        """See which databases are to be written to, and bring them up to date."""
+        """Select the databases that receive writes, and synchronize them."""
         for group in self.groups:
             group.choose()
 
     def rewrite_dialogs(self) -> None:
-        """Have every call that is up written anew, and every other row deleted."""
+        """Schedule a rewrite of all active dialogs and the deletion of all other dialog rows."""
         for each in self.followed:
             if isinstance(each, DialogMirror):
                 each.rewrite = True
@@ -130,7 +135,7 @@ class DatabaseSet:
                 each.forget()
 
     def compare(self, table_id: int) -> None:
-        """Find out anew what the databases have of a table."""
+        """Discard the cached state of a table and compare it with every database again."""
         for each in self.followed:
             if each.table_id == table_id:
                 each.forget()
@@ -139,7 +144,7 @@ class DatabaseSet:
         self.choose()
 
     def note(self, changes: list[Change]) -> None:
-        """Tell every database in use, and those that are merely away, what has changed."""
+        """Queue changes for every database that is in sync, even if it is temporarily down."""
         for each in self.followed:
             if each.current:
                 mine = [change for change in changes if change.table == each.table_id]
@@ -149,27 +154,27 @@ class DatabaseSet:
                         each.note_stripe(change.stripe)
 
     def note_all(self) -> None:
-        """Changes were missed: compare everything."""
+        """Queue every record for comparison, because changes were missed."""
         for each in self.followed:
             if each.current:
                 each.note_all()
 
     def look_on(self) -> bool:
-        """Go on finding out what was written while a database was away; whether there is more."""
+        """Run one step of rescanning databases that were down. Return True if more remains."""
         return any(group.look_on() for group in self.groups)
 
     def hear(self, now: float) -> None:
-        """Learn what other nodes have done."""
+        """Poll the databases for changes that other nodes have made."""
         for group in self.groups:
             group.hear(now)
 
     def flush(self, table_id: int) -> bool:
-        """Write what is pending of a table; whether every database in use has it now."""
+        """Write a table's pending changes. Return True if all active databases now have them."""
         group = next(each for each in self.groups if each.holds({table_id}))
         return group.flush(table_id, self.read_at)
 
     def take_refused(self) -> set[int]:
-        """The marks of registrations that no database in use has taken since the last time."""
+        """Return and clear the hashes of registration writes that all active databases rejected."""
         phones = [
             each for store in self.active for each in store.followed if each.table_id == LOCATION
         ]
@@ -179,9 +184,10 @@ class DatabaseSet:
         return refused
 
     def settled(self, now: int) -> dict[str, int]:
-        """For each table: removals with versions below this one need not be remembered.
+        """Return, for each table, the version below which tombstones can be dropped.
 
-        The databases have been told. One that is not in use may have a contact until that runs out.
+        Those removals have reached the databases. A database that is not in use may keep a contact
+        until it expires.
         """
         settings, found = self.child.config, {}
         for table_id, all_of, longest in (
@@ -196,16 +202,16 @@ class DatabaseSet:
 
     @property
     def is_whole(self) -> bool:
-        """Whether every table can be written to in all databases in use."""
+        """True if all tables of all active databases are in sync and writable."""
         return all(each.current for store in self.active for each in store.followed)
 
     @property
     def pending(self) -> int:
-        """How many records have yet to be written."""
+        """The number of records that have yet to be written."""
         return max([store.pending for store in self.stores], default=0)
 
     def status(self) -> list[dict[str, Any]]:
-        """What `db_status` shows."""
+        """Return the state of each database for `db_status`."""
         active = self.active
         return [
             {
@@ -222,13 +228,13 @@ class DatabaseSet:
         ]
 
     def close(self) -> None:
-        """Let go of all connections."""
+        """Close all database connections."""
         for store in self.stores:
             store.database.close()
 
 
 def mirrors_of(child: Child, database: Database, has_phones: bool) -> list[FollowedTable[Any]]:
-    """What is to be kept in an SQL database."""
+    """Create the mirrors of the tables that an SQL database is to store."""
     mirrors: list[FollowedTable[Any]] = []
     if child.config.storage.mode in MIRRORED and has_phones:
         mirrors.append(LocationMirror(child, database))

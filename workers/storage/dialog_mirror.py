@@ -1,4 +1,4 @@
-"""The rows of `dialog` in one database: the calls of this node that are up."""
+"""Mirrors this node's active dialogs to the `dialog` table of one database."""
 
 from __future__ import annotations
 
@@ -30,13 +30,14 @@ from workers.tables.dialogs import intervals_of, join_profiles
 
 PAGE: Final = 1_000  # rows may be large
 CLOCK_LEAD_S: Final = 86_400
-RETRY_S: Final = 15.0  # before a table that does not fit is looked at again
+RETRY_S: Final = 15.0  # delay before retrying a table with the wrong schema
 
 
 class DialogMirror(Mirror):
-    """One row for each call that is up.
+    """The mirror of the dialog table in one database, with one row per active dialog.
 
-    Whoever else writes to the table has its own node id, unless both nodes know the same calls.
+    Other nodes that write to the table are told apart by node id, unless dialogs are replicated
+    between them.
     """
 
     rows = statements.DIALOG
@@ -54,11 +55,11 @@ class DialogMirror(Mirror):
         self.node = child.config.node.id
         self.knows_others = child.config.replicates("dialogs")
         self.clock = HybridClock()
-        self.rewrite = False  # every call that is up, and no other row is left
+        self.rewrite = False  # rewrite all active dialogs and delete all other rows
         self.started = version_at(int(child.tables.slots.row(0).started_at))
 
     def difference(self, key: bytes, payload: bytes | None) -> Difference | None:
-        """One row, as long as the call is up."""
+        """Return the row changes for a dialog, which has one row while active, or None."""
         had = self.known.get(key, NOTHING).versions
         if payload is None or not self._is_up(payload):
             return Difference([], had, [], None) if had else None
@@ -78,7 +79,7 @@ class DialogMirror(Mirror):
         return Difference([row], gone, [], known_of([(identity, version)]))
 
     def _forget_ended(self, key: bytes, version: int) -> None:
-        """A call that was in the database when this node left it, and is no more, has ended."""
+        """Drop a dialog whose row was deleted while this node was stopped, since it has ended."""
         payload, stamp = self.table.snapshot(key)
         if payload is not None and stored_version(payload) == version:
             with suppress(ShmError):
@@ -89,7 +90,7 @@ class DialogMirror(Mirror):
         return payload is not None and is_sound(payload) and payload[AT_STATE] in STORED
 
     def unusable(self, error: BadSchema) -> Unavailable:
-        """Phones go on being written; this table is tried again from time to time."""
+        """Suspend this table and retry it periodically. Registrations are still written."""
         if self.current or not self.retry_at:
             self.child.log.error("dialogs not written", database=self.database.name, error=error)
         self.forget()
@@ -97,11 +98,14 @@ class DialogMirror(Mirror):
         return Unavailable(str(error))
 
     def plain_row(self, row: Row) -> Row:
-        """The row in ASCII."""
+        """Return the row with its text escaped to ASCII."""
         return plain_row(row)
 
     def compare(self) -> int:
-        """The same; to be rewritten, rows count as old, and what makes no sense as ours."""
+        """Compare the table with the database and return the number of changed records.
+
+        For a rewrite, all rows count as outdated, and unreadable rows as this node's.
+        """
         changed = super().compare()
         for key, known in list(self.known.items()) if self.rewrite else ():
             if self._is_up(self.table.snapshot(key)[0]):
@@ -110,9 +114,10 @@ class DialogMirror(Mirror):
         return changed
 
     def take_over(self, rows: list[Row]) -> int:
-        """Bring back calls that were up; those whose lifetime is over are ended by the sweep.
+        """Restore dialogs from rows and return how many changed.
 
-        Rows of other nodes, unless these know the same calls, and what makes no sense are let be.
+        Expired dialogs are ended later by the sweep. Unreadable rows are left alone, and so are the
+        rows of other nodes unless dialogs are replicated.
         """
         changed = 0
         for row in rows:
@@ -130,11 +135,11 @@ class DialogMirror(Mirror):
 
     def _remember(self, record: DialogRecord, row: Row) -> None:
         rows = self.known.get(record.key, NOTHING).versions | dict(_held(row))
-        rest = 0 if record.db_id in rows else IN_DOUBT  # 0.1.0 gave rows numbers of its own
+        rest = 0 if record.db_id in rows else IN_DOUBT  # version 0.1.0 used its own row ids
         known = known_of(rows.items(), rest)
         if known != self.known.get(record.key):
             self.known[record.key] = known
-            self.pending[record.key] = None  # the table may know better
+            self.pending[record.key] = None  # the in-memory record may be newer
 
     def _take_over_one(self, record: DialogRecord, row: Row) -> bool:
         now = int(time.time())
@@ -153,7 +158,7 @@ class DialogMirror(Mirror):
                 return False
             if not record.version:
                 self._adopt(record, now, floor)
-            presume_ack(record)  # the database is told of it later than the callee
+            presume_ack(record)  # the ACK reaches the callee before it reaches the database
             record.due = next_due(record, now, intervals_of(self.child.config.dialog))
             made = encode(record)
             if self.table.commit(record.key, stamp, made, record.due, units_of(made[AT_STATE])):
@@ -163,16 +168,16 @@ class DialogMirror(Mirror):
         return False
 
     def _has_ended(self, record: DialogRecord) -> bool:
-        """Whether a call that the table lacks has begun in it, and so has also ended there."""
+        """Return True if a dialog missing from memory was created there, so it must have ended."""
         return record.node == self.node and 0 < whole_since(self.table) <= record.created_ms
 
     def _adopt(self, record: DialogRecord, now: int, floor: int) -> None:
-        """A call that OpenSIPS has set up or changed becomes ours, with a later version."""
+        """Take ownership of a dialog that OpenSIPS wrote, giving it a newer version."""
         record.node = record.node or self.node
         record.owner = self.node
         record.version = self.clock.tick(now * 1_000, floor)
 
 
 def _held(row: Row) -> list[tuple[int, int]]:
-    """A row's number and its version."""
+    """Return a row's (dlg_id, version) as a one-element list."""
     return [(int(row["dlg_id"]), version_of(row))]

@@ -1,10 +1,10 @@
-"""The record of an AoR as a document of a key-value store: JSON that people can read as well.
+"""Encodes an AoR's location record as a readable JSON document for a key-value store.
 
-    {"version":"…","contacts":{"sip:alice@192.0.2.7:5060":"2026-12-20T04:30:00Z"},"record":"…"}
+Example: {"version":"…","contacts":{"sip:alice@192.0.2.7:5060":"2026-12-20T04:30:00Z"},"record":"…"}
 
-`version` comes first and has a fixed width, so that a store can compare it without reading the
-rest. It is the same on every node for the same contacts. Only `record` counts: the record in
-base64, with its tombstones.
+`version` comes first and has a fixed width, so that the store can compare it without parsing the
+rest. The same contacts give the same version on every node. Only `record` is authoritative: it is
+the location record in base64, including tombstones.
 """
 
 from __future__ import annotations
@@ -25,14 +25,14 @@ from proxy.registrar.rows import VERSIONS_PER_SECOND
 
 CODEC: Final = BindingsCodec()
 BEGINS: Final = b'{"version":"'
-DIGITS: Final = 32  # of a version: the newest of a contact, then a sum over all of them
+DIGITS: Final = 32  # hex digits: the newest contact version, then a checksum of all contacts
 NEWEST: Final = 16
 ALL: Final = 0xFFFF_FFFF_FFFF_FFFF
-SPARE_S: Final = 60  # clocks differ, and a document may last longer than what it says
+SPARE_S: Final = 60  # allows for clock skew; a document may outlive its contacts
 
 
 class Document(NamedTuple):
-    """A document, its version, and when the store may drop it (0: never), in wall seconds."""
+    """A location document with its version and expiry (Unix time; 0 means never)."""
 
     version: bytes
     text: bytes
@@ -40,23 +40,23 @@ class Document(NamedTuple):
 
 
 def version_of(record: bytes) -> bytes:
-    """Two records have one version if they say the same of the same contacts."""
+    """Return a location record's document version, which is equal for equal contents."""
     CODEC.look(record)
     return b"%016x%016x" % (CODEC.newest(record), (CODEC.live + 3 * CODEC.dead) & ALL)
 
 
 def is_later(version: bytes, known: bytes) -> bool:
-    """Whether something in a record is newer than all that was known."""
+    """Return True if `version` includes a contact change newer than any in `known`."""
     return version[:NEWEST] > known[:NEWEST]
 
 
 def version_in(document: bytes) -> bytes:
-    """What stands in the place of the version, whatever the document is."""
+    """Return the bytes at the version's position in a document, without validating it."""
     return document[len(BEGINS) : len(BEGINS) + DIGITS]
 
 
 def document_of(record: bytes, version: bytes, longest_s: int) -> Document:
-    """The document of a sound record; no registration lasts longer than `longest_s`."""
+    """Build the document for a valid record. `longest_s` is the maximum registration time."""
     bindings = decode(record)
     contacts = {
         each.contact.decode("utf-8", "replace"): _moment(each.expires)
@@ -69,7 +69,7 @@ def document_of(record: bytes, version: bytes, longest_s: int) -> Document:
 
 
 def record_in(document: bytes) -> bytes | None:
-    """The record in a document; None when there is none that makes sense."""
+    """Extract the location record from a document, or return None if it is invalid."""
     try:
         record = b64decode(orjson.loads(document)["record"], validate=True)
     except (ValueError, KeyError, TypeError, Error):
@@ -78,7 +78,10 @@ def record_in(document: bytes) -> bytes | None:
 
 
 def _end_of(bindings: Iterable[Binding], longest_s: int) -> int:
-    """A tombstone counts for as long as what it removed could have lasted."""
+    """Return a document's expiry time, or 0 if it has a permanent contact.
+
+    A tombstone is kept for as long as the removed contact could have lived.
+    """
     latest = 0
     for each in bindings:
         if each.flags & REMOVED:
@@ -92,7 +95,7 @@ def _end_of(bindings: Iterable[Binding], longest_s: int) -> int:
 
 @lru_cache(maxsize=4_096)
 def _moment(expires: int) -> str:
-    """Wall seconds to read; a permanent contact has no end."""
+    """Format an expiry time as ISO 8601, or as "never" for a permanent contact."""
     if not expires:
         return "never"
     return datetime.fromtimestamp(expires, UTC).strftime("%Y-%m-%dT%H:%M:%SZ")

@@ -1,7 +1,7 @@
-"""What the rows of OpenSIPS' and Kamailio's tables say of gateways and routes. Pure.
+"""Parses gateways and routes from rows of OpenSIPS and Kamailio tables, without any I/O.
 
-A row that makes no sense is named and left out; the others hold. What people and spreadsheets write
-in more ways than one is taken if it can be meant in one way only.
+An invalid row is reported and skipped; the other rows still apply. Variant spellings from people
+and spreadsheets are accepted if they are unambiguous.
 """
 
 from __future__ import annotations
@@ -28,21 +28,22 @@ Row = Mapping[str, Any]
 Number = int
 Listeners = Mapping[str, Sequence[Endpoint]]  # by transport
 
-INACTIVE: Final = 1  # of OpenSIPS' states
-DISABLED: Final = 1 | 4  # of Kamailio's flags: inactive, or switched off
-REGISTER_S: Final = 3_600  # OpenSIPS' default
+INACTIVE: Final = 1  # an OpenSIPS `state` value
+DISABLED: Final = 1 | 4  # Kamailio `flags` bits: inactive or disabled
+REGISTER_S: Final = 3_600  # the OpenSIPS default
 FROM_FREESWITCH: Final = "fs://"
 PROBE_MODES: Final = {0: ASKED_NEVER, 1: ASKED_WHILE_DOWN, 2: ASKED_ALWAYS}
-MOST: Final = 1 << 30  # that a number may say
+MOST: Final = 1 << 30  # exclusive limit for numeric columns
 LARGEST_GROUP: Final = 1 << 32
-_BETWEEN: Final = re.compile(r"[\s()/'-]")  # what people put between digits
+_BETWEEN: Final = re.compile(r"[\s()/'-]")  # separators that people write between digits
 _DIGITS: Final = re.compile(r"\+?[0-9*#]*")
-_CUT: Final = re.compile(r"[0-9][0-9.]*E\+[0-9]+")  # 4.930123E+11
+# a number that a spreadsheet has rounded, such as 4.930123E+11
+_CUT: Final = re.compile(r"[0-9][0-9.]*E\+[0-9]+")
 _NAME: Final = re.compile(r"[A-Za-z][0-9A-Za-z+*#._-]*")
 
 
 class RowMistake(NamedTuple):
-    """A row that cannot be used, or not all of it."""
+    """A table row that is wholly or partly unusable, with the reason."""
 
     table: str
     row: int
@@ -50,30 +51,31 @@ class RowMistake(NamedTuple):
 
 
 class NotOurs(ValueError):
-    """A socket that this node does not listen on."""
+    """A row names a socket that this node does not listen on."""
 
 
 class Reader:
-    """Makes gateways of rows, and gathers what is wrong with some.
+    """Parses table rows into gateways, carriers and rules, and collects the row errors.
 
-    `listeners` are those that gateways may be called from (None: any), and `names` have a place
-    among all gateways already.
+    `listeners` are the sockets that gateways may use (None allows any). `names` are the gateway
+    names that already count toward the gateway limit.
     """
 
     def __init__(self, listeners: Listeners | None = None, names: Iterable[str] = ()) -> None:
-        self.mistakes: list[RowMistake] = []  # rows that are left out
-        self.losses: list[RowMistake] = []  # rows that name something which there is not
+        self.mistakes: list[RowMistake] = []  # rows that were skipped
+        # rows that were used although they refer to something unknown
+        self.losses: list[RowMistake] = []
         self._listeners = listeners
         self._names = set(names)
         self._times: dict[str, int] = {}
 
     @property
     def times(self) -> list[str]:
-        """The distinct time recurrences, by their numbers."""
+        """The distinct time recurrences (`timerec`), in the order of their indexes."""
         return list(self._times)
 
     def groups(self, table: str, rows: Iterable[Row]) -> dict[Number, list[GatewayEntry]]:
-        """The gateways of a table by the numbers of their sets."""
+        """Parse a gateway table and return its gateways by set id."""
         read = READERS[table]
         found: defaultdict[Number, list[GatewayEntry]] = defaultdict(list)
         names: set[str] = set()
@@ -93,7 +95,7 @@ class Reader:
         return dict(found)
 
     def carriers(self, rows: Iterable[Row], gateways: set[str]) -> dict[str, Carrier]:
-        """The rows of dr_carriers."""
+        """Parse the `dr_carriers` rows into carriers by name."""
         found: dict[str, Carrier] = {}
 
         def take(row: Row) -> None:
@@ -113,7 +115,7 @@ class Reader:
     def rules(
         self, rows: Iterable[Row], gateways: set[str], carriers: Iterable[str]
     ) -> dict[tuple[Number, bytes], bytes]:
-        """The rows of dr_rules by group and prefix, as they stand in the book of routes."""
+        """Parse the `dr_rules` rows into JSON rule lists, keyed by group and prefix."""
         found: dict[tuple[Number, bytes], bytes] = {}
         more: defaultdict[tuple[Number, bytes], list[bytes]] = defaultdict(list)
         known = gateways | {f"#{name}" for name in carriers}
@@ -141,12 +143,12 @@ class Reader:
         self._each("dr_rules", rows, take)
         for key, texts in more.items():
             rules = [*orjson.loads(found[key]), *map(orjson.loads, texts)]
-            rules.sort(key=lambda rule: (-rule[1], rule[0]))  # as in Rule: priority and id
+            rules.sort(key=lambda rule: (-rule[1], rule[0]))  # by descending priority, then by id
             found[key] = orjson.dumps(rules)
         return found
 
     def users(self, rows: Iterable[Row]) -> dict[str, Number]:
-        """The rows of dr_groups: the group of each caller."""
+        """Parse the `dr_groups` rows into the routing group of each caller."""
         found: dict[str, Number] = {}
 
         def take(row: Row) -> None:
@@ -158,7 +160,7 @@ class Reader:
         return found
 
     def engines(self, rows: Iterable[Row]) -> list[str]:
-        """The rows of rtpengine as [media] names engines; one row may have several."""
+        """Parse the `rtpengine` rows into `[media]` relay entries. A row may list several."""
         found: list[str] = []
 
         def take(row: Row) -> None:
@@ -182,7 +184,7 @@ class Reader:
         return self._times[text]
 
     def _socket(self, table: str, row: Row, text: str) -> str:
-        """The listener to send by; none where it is another node's, as in a table of several."""
+        """Return the listener for a row's socket, or "" if it belongs to another node."""
         try:
             return socket_in(text, self._listeners)
         except NotOurs as error:
@@ -190,7 +192,10 @@ class Reader:
             return ""
 
     def _known(self, table: str, row: Row, listed: tuple[Listed, list[str]]) -> Listed:
-        """The gateways of a list without those that there are not; ValueError if none is left."""
+        """Return the known gateways of a gwlist, reporting the unknown ones.
+
+        Raise ValueError if all of them are unknown.
+        """
         known, missing = listed
         if missing:
             reason = f"gwlist names {', '.join(missing)}, which there is not"
@@ -209,18 +214,19 @@ class Reader:
 
 
 def dispatcher(row: Row) -> tuple[Number, GatewayEntry]:
-    """A row of `dispatcher`, as OpenSIPS or as Kamailio writes it."""
+    """Parse an OpenSIPS or Kamailio `dispatcher` row into (set id, gateway)."""
     attrs = words(row, "attrs")
     parts = [part.partition("=") for part in attrs.split(";")]
     given: dict[str, Any] = {name.strip(): value.strip() for name, _, value in parts}
-    if "flags" in row:  # Kamailio's: what OpenSIPS has columns for stands in attrs
+    if "flags" in row:  # Kamailio keeps in attrs what OpenSIPS has columns for
         enabled = not number_in(row, "flags") & DISABLED
         name = given.get("duid") or f"ds{row['id']}"
     else:
         enabled = number_in(row, "state") != INACTIVE
         given = {"weight": row.get("weight"), "socket": words(row, "socket")}
         name = f"ds{row['id']}"
-    weight = given.get("rweight") or given.get("weight")  # shares of what is up, as ours are
+    # like sipherd's weights, rweight is relative to the gateways that are up
+    weight = given.get("rweight") or given.get("weight")
     if str(weight).startswith(FROM_FREESWITCH):
         raise ValueError("a weight that FreeSWITCH tells is not read: give a number")
     return number_in(row, "setid"), GatewayEntry(
@@ -228,7 +234,7 @@ def dispatcher(row: Row) -> tuple[Number, GatewayEntry]:
         uri_in(row, "destination"),
         enabled,
         whole(weight, 1, "weight"),
-        -number_in(row, "priority"),  # there the highest goes first
+        -number_in(row, "priority"),  # in dispatcher, the highest priority goes first
         whole(given.get("maxload"), 0, "maxload"),
         socket=given.get("socket", ""),
         attrs=attrs,
@@ -238,7 +244,7 @@ def dispatcher(row: Row) -> tuple[Number, GatewayEntry]:
 
 
 def balanced(row: Row) -> tuple[Number, GatewayEntry]:
-    """A row of `load_balancer`; of several resources the scarcest is what it can carry."""
+    """Parse a `load_balancer` row. The call limit is the smallest resource capacity."""
     resources = words(row, "resources")
     if FROM_FREESWITCH in resources:
         raise ValueError("a capacity that FreeSWITCH tells is not read: give a number of calls")
@@ -258,7 +264,7 @@ def balanced(row: Row) -> tuple[Number, GatewayEntry]:
 
 
 def routed(row: Row) -> tuple[Number, GatewayEntry]:
-    """A row of `dr_gateways`."""
+    """Parse a `dr_gateways` row into (0, gateway)."""
     return 0, GatewayEntry(
         named(words(row, "gwid")),
         uri_in(row, "address"),
@@ -274,7 +280,7 @@ def routed(row: Row) -> tuple[Number, GatewayEntry]:
 
 
 def registrant(row: Row) -> tuple[Number, GatewayEntry]:
-    """A row of `registrant`: a carrier at which we register."""
+    """Parse a `registrant` row into a gateway with which this server registers."""
     registrar = uri_in(row, "registrar")
     third_party = words(row, "third_party_registrant")
     return 0, GatewayEntry(
@@ -304,7 +310,7 @@ READERS: Final = {
 
 
 def probing_in(row: Row) -> int:
-    """When the gateway is asked: dispatcher has another column of this name."""
+    """Return a row's health check mode. In `dispatcher`, `probe_mode` means something else."""
     if "probe_mode" not in row:
         return ASKED_ALWAYS
     mode = number_in(row, "probe_mode")
@@ -314,7 +320,10 @@ def probing_in(row: Row) -> int:
 
 
 def listed_in(text: Any, known: set[str]) -> tuple[Listed, list[str]]:
-    """The names of a gwlist with their weights, `gw1=10,#carrier,gw2`; and those not known."""
+    """Parse a gwlist such as `gw1=10,#carrier,gw2`.
+
+    Return the known names with their weights, and the unknown names.
+    """
     found: Listed = []
     missing = []
     for part in parts_of(text):
@@ -327,7 +336,7 @@ def listed_in(text: Any, known: set[str]) -> tuple[Listed, list[str]]:
 
 
 def groups_in(row: Row) -> list[Number]:
-    """The groups of a rule or user."""
+    """Parse the `groupid` column of a rule or user into a list of group ids."""
     groups = [whole(each, 0, "groupid", LARGEST_GROUP) for each in parts_of(row["groupid"])]
     if not groups:
         raise ValueError("groupid names no group")
@@ -335,18 +344,18 @@ def groups_in(row: Row) -> list[Number]:
 
 
 def order_in(row: Row) -> str:
-    """The letter that says how the gateways of a list take turns."""
+    """Return the `sort_alg` letter that sets the order of a gateway list (default "N")."""
     return words(row, "sort_alg")[:1].upper() or "N"
 
 
 def parts_of(text: Any) -> Iterator[str]:
-    """What stands between commas."""
+    """Split a list at commas and semicolons, skipping empty items."""
     parts = ("" if text is None else str(text)).replace(";", ",").split(",")
     return filter(None, map(str.strip, parts))
 
 
 def prefix_in(row: Row, column: str) -> str:
-    """Digits as numbers begin with them: 331 of "33 1", 3902 of "39-02"; or the begin of a name."""
+    """Parse a prefix column: digits without separators ("33 1" gives 331), or a name prefix."""
     text = words(row, column)
     digits = _BETWEEN.sub("", text)
     if _DIGITS.fullmatch(digits) and ("(0)" not in text or digits == "0"):
@@ -357,20 +366,20 @@ def prefix_in(row: Row, column: str) -> str:
 
 
 def named(name: str) -> str:
-    """The name of a gateway."""
+    """Return the gateway name if it is valid, otherwise raise ValueError."""
     if not 0 < len(name.encode()) <= GATEWAY_NAME_BYTES or not name.isprintable():
         raise ValueError(f"{name!r} is no name of a gateway")
     return name
 
 
 def words(row: Row, column: str) -> str:
-    """A text, empty where there is none."""
+    """Return a column as stripped text, or "" if it is NULL or missing."""
     value = row.get(column)
     return "" if value is None else str(value).strip()
 
 
 def uri_in(row: Row, column: str) -> str:
-    """A SIP URI."""
+    """Return a column as a validated SIP URI."""
     value = words(row, column)
     try:
         return checked_uri(value)
@@ -379,7 +388,7 @@ def uri_in(row: Row, column: str) -> str:
 
 
 def engine_in(text: str, number: Number) -> str:
-    """A media engine of a set, such as udp:192.0.2.7:2223=2."""
+    """Parse a media relay socket such as udp:192.0.2.7:2223=2 for the given set."""
     try:
         return str(checked_engine(f"{number}{IN_SET}{text}", OPENSIPS_PORT))
     except ValueError as error:
@@ -387,7 +396,7 @@ def engine_in(text: str, number: Number) -> str:
 
 
 def login_in(row: Row, column: str) -> str:
-    """A name for a login, which is often a number that a spreadsheet makes shorter."""
+    """Return a username column, rejecting a number that a spreadsheet has rounded."""
     name = words(row, column)
     if _CUT.fullmatch(name):
         raise ValueError(f"{column} {name!r} is a number without its last digits: write all")
@@ -395,17 +404,17 @@ def login_in(row: Row, column: str) -> str:
 
 
 def number_of(row: Row) -> int:
-    """Which row it is."""
+    """Return a row's `id` or `ruleid`, or 0 if it has neither."""
     return int(row.get("id", row.get("ruleid", 0)))
 
 
 def number_in(row: Row, column: str) -> int:
-    """A whole number, 0 where there is none."""
+    """Return a column as an integer, or 0 if it is empty."""
     return whole(row.get(column), 0, column)
 
 
 def count_in(row: Row, column: str) -> int:
-    """The same where less than 0 makes no sense."""
+    """Return a column as a non-negative integer, or 0 if it is empty."""
     number = number_in(row, column)
     if number < 0:
         raise ValueError(f"{column} {number} is less than 0")
@@ -413,7 +422,7 @@ def count_in(row: Row, column: str) -> int:
 
 
 def whole(value: Any, otherwise: int, column: str, most: int = MOST) -> int:
-    """A whole number out of what a column may hold: 10, "10", 10.0."""
+    """Parse a column value such as 10, "10" or 10.0 as an integer, with a default if empty."""
     text = "" if value is None else str(value).strip().removesuffix(".0")
     if not text:
         return otherwise
@@ -423,7 +432,7 @@ def whole(value: Any, otherwise: int, column: str, most: int = MOST) -> int:
 
 
 def socket_in(text: str, listeners: Listeners | None) -> str:
-    """The listener that a socket such as udp:192.0.2.1:5060 means; the port may be left out."""
+    """Resolve a socket such as udp:192.0.2.1:5060 to a listener. The port is optional."""
     transport, _, place = text.partition(":")
     if transport.lower() not in (listeners or {"udp": ()}):
         transport, place = "udp", text

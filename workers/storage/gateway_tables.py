@@ -1,7 +1,8 @@
-"""Reads the tables of gateways, routes and media engines, and publishes what they say to all.
+"""Loads the gateway, route and media relay tables and publishes them to all processes.
 
-A thread of its own does it, with its own connection: 100,000 rules take seconds, and registrations
-do not wait for them. The last book holds until the next is whole, also while the database is away.
+Loading runs in its own thread with its own connection, because 100,000 rules take seconds and
+registrations must not wait. The previous snapshot stays in effect until the next is complete, even
+while the database is down.
 """
 
 from __future__ import annotations
@@ -37,64 +38,66 @@ from workers.storage.setup import with_database
 
 ADDRESS: Final = ("grp", "ip", "mask", "port", "proto", "pattern", "context_info")
 AGAIN_S: Final = 5.0
-ADDED_S: Final = 5.0  # that a reload waits for tables that it adds
-ROWS_AT_ONCE: Final = 1_000  # that are fetched
-TOLD: Final = 20  # mistakes that are named one by one
-KEPT: Final = 2  # books: who has just looked at the generation may still open the last
+ADDED_S: Final = 5.0  # how long a reload waits for the tables that it adds
+ROWS_AT_ONCE: Final = 1_000
+TOLD: Final = 20  # row errors that are logged individually
+KEPT: Final = 2  # a process that has just read the generation may still open the previous snapshot
 
 
 class Described(NamedTuple):
-    """What the configuration says of tables."""
+    """The gateway and media relay tables that a configuration uses."""
 
     sets: Mapping[str, GatewaySetSettings]
-    has_engines: bool  # the table of media engines is one of them
+    has_engines: bool  # whether the `rtpengine` table is used
 
     @property
     def is_any(self) -> bool:
-        """Whether there is anything to read."""
+        """True if at least one table has to be loaded."""
         return self.has_engines or any(each.table for each in self.sets.values())
 
 
 def described_in(config: Config) -> Described:
-    """What is to be read for a configuration."""
+    """Return the gateway and media relay tables that a configuration uses."""
     return Described(config.gateways, config.media.table != "")
 
 
 class GatewayTables:
-    """Reads the tables when the configuration names others, when asked, and until it has worked."""
+    """Loads the gateway tables on a configuration change or a command, retrying on outages."""
 
     def __init__(self, child: Child, databases: Sequence[Database]) -> None:
         self._child = child
-        self._databases = databases  # the loop's own: asked only whether they may be used
+        # owned by the main loop; used only to check whether they are allowed
+        self._databases = databases
         self._table = child.tables.gateways
         self._sets: Mapping[str, GatewaySetSettings] | None = None
         self._offered: Mapping[str, GatewaySetSettings] | None = None
-        self._coming: Described | None = None  # with what a reload adds
+        self._coming: Described | None = None  # includes the tables that a pending reload adds
         self._coming_until = 0.0
         self._was_read: Described | None = None
         self._again_at = 0.0
         self._thread: threading.Thread | None = None
         self._wanted = False
-        self._books: list[RouteBook] = []  # that others may open: they are ours to hold
-        self._table.note_reading(False)  # whoever did so before has ended
+        # snapshots kept open so that other processes can open them
+        self._books: list[RouteBook] = []
+        self._table.note_reading(False)  # any previous loader has exited
         self._begin()
 
     def _begin(self) -> None:
-        """Publish what was read last, before a restart perhaps: the database may be away."""
+        """Publish the last snapshot on disk, because the database may be down at startup."""
         folder: Path = self._child.config.node.runtime_dir
         found = sorted(filter(None, map(number_of, folder.glob("gateways-*.book"))))
         for generation in reversed(found):
-            with suppress(ShmError):  # its writer has died, or the power has failed
+            with suppress(ShmError):  # incomplete after a crash or power failure
                 self._books.append(RouteBook(Arena.own(str(book_file(folder, generation)))))
                 self._table.publish(generation)
                 return
 
     def ask(self, _question: StorageQuery) -> None:
-        """An operator wants them read anew."""
+        """Schedule a reload of the tables, as requested by a management command."""
         self._wanted = True
 
     def look(self, now: float) -> None:
-        """Begin to read when that is due."""
+        """Start the loader thread if a load is due and none is running."""
         described = described_in(self._child.config)
         if described.sets is not self._sets:
             self._sets = described.sets
@@ -109,9 +112,10 @@ class GatewayTables:
             self._thread.start()
 
     def prepare(self, child: Child) -> Commit | None:
-        """Read what a reload adds before it holds, for its first call may go there.
+        """Load the tables that a reload adds before it takes effect, as calls may need them.
 
-        None while that goes on, unless it takes too long.
+        Return None while the load is running, until `ADDED_S` has passed; then return the commit
+        function.
         """
         now = time.monotonic()
         held, offered = described_in(self._child.config), described_in(child.config)
@@ -196,23 +200,23 @@ class GatewayTables:
 
 
 def is_new(each: GatewaySetSettings, held: GatewaySetSettings | None) -> bool:
-    """Whether a set stands in a table that it did not stand in."""
+    """Return True if a gateway set uses a table that it did not use before."""
     return bool(each.table) and (held is None or held.table != each.table)
 
 
 def as_published(each: GatewayEntry | Carrier) -> tuple[Any, ...]:
-    """A gateway or a carrier as it stands in a book."""
+    """Convert a gateway or carrier to the tuple that is stored in a snapshot."""
     return each.row if isinstance(each, GatewayEntry) else tuple(each)
 
 
 def number_of(book: Path) -> int:
-    """Which book a file is, 0 for another file."""
+    """Return the generation in a snapshot's file name, or 0 for any other file."""
     number = book.stem.partition("-")[2]
     return int(number) if number.isdigit() else 0
 
 
 class ReadTables(NamedTuple):
-    """What the tables have come to."""
+    """The result of loading the gateway tables: parser, gateway count, rules and metadata."""
 
     reader: Reader
     gateways: int
@@ -221,7 +225,7 @@ class ReadTables(NamedTuple):
 
 
 def read_tables(connection: Connection, described: Described, listeners: Listeners) -> ReadTables:
-    """Every row of the tables that are wanted; of the rules no more at a time than a few."""
+    """Read and parse all configured gateway tables, streaming the rules in batches."""
     sets = described.sets
     own = [name for each in sets.values() for name in each.members]
     is_routed = any(each.table == ROUTING for each in sets.values())
@@ -248,7 +252,7 @@ def read_tables(connection: Connection, described: Described, listeners: Listene
 
 
 def faulty_rows(url: str, config: Config) -> list[str]:
-    """Sentences about rows of gateways and the like that cannot be used, or not wholly."""
+    """Return a message for each unusable or partly usable address, dialplan or gateway row."""
 
     def look(connection: Connection) -> list[str]:
         left_out, losses = [*mistakes_of(rows_of(connection, "address"))], []
@@ -266,7 +270,7 @@ def faulty_rows(url: str, config: Config) -> list[str]:
 
 
 def mistakes_of(rows: Iterable[Row]) -> Iterator[RowMistake]:
-    """The rows of `address` that are in no group."""
+    """Yield an error for each invalid `address` row."""
     for row in rows:
         try:
             entry_of([words(row, column).encode() for column in ADDRESS])
@@ -275,7 +279,7 @@ def mistakes_of(rows: Iterable[Row]) -> Iterator[RowMistake]:
 
 
 def dialplan_mistakes(rows: Iterable[Row]) -> Iterator[RowMistake]:
-    """The rules that translate nothing."""
+    """Yield an error for each invalid `dialplan` row."""
     for row in rows:
         try:
             rule_of([words(row, column).encode() for column in DIALPLAN], 0)
@@ -284,7 +288,7 @@ def dialplan_mistakes(rows: Iterable[Row]) -> Iterator[RowMistake]:
 
 
 def rows_of(connection: Connection, table: str) -> Iterator[Row]:
-    """The rows of a table; whoever made it, its columns have names."""
+    """Yield all rows of a table as dicts, whichever columns the table has."""
     found = connection.execute(
         text(f"SELECT * FROM {table}"), execution_options={"yield_per": ROWS_AT_ONCE}
     )

@@ -1,8 +1,7 @@
-"""The registered phones in a key-value store that several nodes have in common.
+"""Mirrors the registrations to a key-value store that several nodes share.
 
-The store is treated as another node: of two states of a contact the later one counts, and what was
-removed leaves a tombstone in the record. Each node knows all phones, and tells the store only what
-that lacks.
+The store is treated like another node: the newer state of a contact wins, and a removal leaves a
+tombstone in the record. Every node holds all registrations and writes only what the store lacks.
 """
 
 from __future__ import annotations
@@ -34,16 +33,16 @@ from workers.storage.mirrored_table import FollowedTable
 from workers.storage.record_store import RecordStore, Replacement
 from workers.storage.store_group import FollowedStore, StoreGroup
 
-AT_ONCE: Final = 500  # documents of one question
-ROUNDS: Final = 50  # in which others are faster, before it is left for the next turn
+AT_ONCE: Final = 500  # documents per request
+ROUNDS: Final = 50  # write conflicts before the rest is left for the next flush
 NEWS_ROUNDS: Final = 10
-WRONG_CLOCK_S: Final = 86_400  # nobody is believed who is further ahead
+WRONG_CLOCK_S: Final = 86_400  # documents further in the future are ignored
 
 Answer = TypeVar("Answer")
 
 
 class SharedRecords(FollowedTable[bytes]):
-    """The table of phones, and the version of each document in one store."""
+    """The mirror of the location table in one key-value store, with each document's version."""
 
     hears_every_s = 0.1
     title = "location"
@@ -52,25 +51,25 @@ class SharedRecords(FollowedTable[bytes]):
         super().__init__(child, store, LOCATION, child.tables.location)
         self.store = store
         self.node = child.config.node.id
-        self.lives = 0  # of the store, when it was looked through last
-        self.place = ""  # in its news
+        self.lives = 0  # the store's generation at the last full scan
+        self.place = ""  # position in the store's change feed
         self.no_room = 0
         self.is_aside = False
 
     @property
     def longest_s(self) -> int:
-        """How long a contact may last."""
+        """The maximum lifetime of a contact, in seconds."""
         return self.child.config.longest_registration
 
     def _ask(self, work: Callable[..., Answer], *values: Any) -> Answer:
-        """One question; many slow answers are no reason to end the process."""
+        """Run one store operation, updating the heartbeat so that slow ones are not fatal."""
         self.child.breathe()
         return self.store.ask(work, *values)
 
-    # -- telling the store -----------------------------------------------------------------------
+    # -- Writing to the store --------------------------------------------------------------------
 
     def flush(self) -> None:
-        """Write all that is pending; raises Unavailable."""
+        """Write all pending changes. Raise Unavailable if the store is down."""
         while self.pending:
             keys = list(islice(self.pending, AT_ONCE))
             self._write(keys)
@@ -79,9 +78,9 @@ class SharedRecords(FollowedTable[bytes]):
             self.child.beat()
 
     def _write(self, keys: list[bytes]) -> None:
-        """Some records; where others were faster, what both have."""
-        is_wanted = False  # whether it is known that the store lacks something of each
-        beside: dict[bytes, bytes] = {}  # what others have, and the table cannot take
+        """Write some records, merging and retrying those that another node changed first."""
+        is_wanted = False  # whether the store is known to lack something of each record
+        beside: dict[bytes, bytes] = {}  # other nodes' records that do not fit into the local table
         try:
             for _ in range(ROUNDS):
                 changes, unclear = self._changes(keys, is_wanted, beside)
@@ -95,11 +94,11 @@ class SharedRecords(FollowedTable[bytes]):
                 self.store.repeated += len(keys)
         finally:
             for key in beside:
-                self.known.pop(key, None)  # so that the next write finds them again
+                self.known.pop(key, None)  # so that the next write reads them again
         raise Unavailable("others write the same records all the time")
 
     def _is_lacking(self, key: bytes, document: bytes, beside: dict[bytes, bytes]) -> bool:
-        """Take over a document; whether the store may lack something that is here."""
+        """Merge a stored document into the table. Return True if the store may lack local data."""
         try:
             return self.take_over(key, document)
         except ShmError:
@@ -110,16 +109,16 @@ class SharedRecords(FollowedTable[bytes]):
     def _changes(
         self, keys: list[bytes], is_wanted: bool, beside: dict[bytes, bytes]
     ) -> tuple[list[Replacement], list[bytes]]:
-        """What to write, and which documents have to be seen first.
+        """Return the documents to write, and the AoRs whose documents must be read first.
 
-        A record in which nothing is newer has lost what ran out, or has something that another
-        node has yet to write.
+        A changed record with no newer contact has either lost an expired contact or has something
+        that another node has yet to write.
         """
         changes, unclear = [], []
         for key in keys:
             record = self.table.snapshot(key)[0]
             if record is None or binding_count(record) < 0:
-                self.known.pop(key, None)  # the store lets it run out as well
+                self.known.pop(key, None)  # the document expires in the store by itself
                 continue
             if beside.get(key):
                 record = CODEC.merge(beside[key], record)
@@ -147,12 +146,13 @@ class SharedRecords(FollowedTable[bytes]):
         self.counters.add(ids.STORAGE_ROWS_WRITTEN, len(changes) - len(others))
         return others
 
-    # -- learning from the store -----------------------------------------------------------------
+    # -- Reading from the store ------------------------------------------------------------------
 
     def take_over(self, key: bytes, document: bytes) -> bool:
-        """Merge a document into the table; whether the store lacks something that is there.
+        """Merge a document into the table. Return True if the store lacks local data.
 
-        Where the table cannot take it, ShmError: it is not known then, so that nobody replaces it.
+        If the table cannot hold it, raise ShmError without recording its version, so that it is not
+        overwritten.
         """
         theirs = record_in(document)
         now = int(time.time())
@@ -167,7 +167,10 @@ class SharedRecords(FollowedTable[bytes]):
         return ours is not None and (theirs is None or CODEC.merge(theirs, ours) is not theirs)
 
     def _merge(self, key: bytes, theirs: bytes, now: int) -> bytes | None:
-        """What the table has afterwards: the later state of each contact, unless it ran out."""
+        """Merge a stored record into the table and return the result, or None if it is empty.
+
+        The newer state of each contact wins, and expired contacts are dropped.
+        """
         horizon = self._horizon(now)
         while True:
             ours, stamp = self.table.snapshot(key)
@@ -188,7 +191,7 @@ class SharedRecords(FollowedTable[bytes]):
         return ExpiryHorizon(self.node, now, 0, version_at(now - self.longest_s))
 
     def hear(self) -> None:
-        """Learn what others have written; all of it if the store may have lost something."""
+        """Apply other nodes' writes, with a full rescan if the store may have lost data."""
         if self.lives != self.store.lives:
             self.look_again()
         for _ in range(NEWS_ROUNDS if self.place else 0):
@@ -213,10 +216,13 @@ class SharedRecords(FollowedTable[bytes]):
                     self.refuse("row not loaded", key, error)
 
     def compare(self) -> int:
-        """Read everything at once, or beside the work when another server has gone."""
+        """Load the whole store, and return by how much the number of contacts changed.
+
+        After a failover from another store, the scan runs in the background instead.
+        """
         takes_over = self.is_aside
         self.forget()
-        before = self.table.units % NOBODY  # the contacts
+        before = self.table.units % NOBODY  # number of contacts
         self.look_again()
         while not takes_over and self.look_on():
             self.child.beat()
@@ -224,22 +230,22 @@ class SharedRecords(FollowedTable[bytes]):
         return abs(self.table.units % NOBODY - before)
 
     def set_aside(self) -> None:
-        """The phones here are those of the other server: nobody has to wait for them."""
+        """Enter standby. The contacts are already in memory, so a later failover need not wait."""
         self.forget()
         self.is_aside = True
 
     def forget(self) -> None:
-        """As said."""
+        """Discard the known state and pending changes, and leave standby."""
         super().forget()
         self.is_aside = False
 
     def look_again(self) -> None:
-        """Find out what the store holds, beside the work."""
+        """Start an incremental rescan of the store."""
         self.place = ""
         self.looks = self._look()
 
     def _look(self) -> Iterator[bool]:
-        """Step by step: take over what others wrote, and have written again what is missing."""
+        """Scan the store in steps: load other nodes' writes, then queue all local records."""
         self.no_room = 0
         self.known = {}
         self.place = self._ask(self.store.place)
@@ -260,25 +266,25 @@ class SharedRecords(FollowedTable[bytes]):
             yield True
 
     def has_all_until(self, moment: int) -> None:
-        """The table keeps its tombstones: the store has them only as a part of the record."""
+        """Do nothing: the table must keep its tombstones, as the store has them only in records."""
 
 
 class SharedGroup(StoreGroup):
-    """Servers of which one takes writes, and replicas follow it.
+    """A group of key-value servers, of which one is the master and the others are replicas.
 
-    Who served before and has come back, as if nothing had happened, is not used again: it will be
-    made a replica, or was started by mistake. All nodes go by who was written to last.
+    A former master that comes back unchanged is not used again, because it is about to become a
+    replica or was started by mistake. All nodes choose the server with the most recent write.
     """
 
     def order(self) -> list[FollowedStore]:
-        """The one in use; at a start the one that was written to last."""
+        """Return the stores with the active one first or, at startup, the last written one."""
         if self.active:
             return sorted(self.stores, key=lambda store: store not in self.active)
         return sorted(self.stores, key=lambda store: -_written_at(store.database))
 
 
 def _written_at(store: Reachable) -> int:
-    """0 for a store that takes no changes now."""
+    """Return the time of a store's last write, or 0 if it is down or not a master."""
     assert isinstance(store, RecordStore)
     try:
         return store.ask(store.written_at)

@@ -1,4 +1,4 @@
-"""The rows of `location` in one database."""
+"""Mirrors the registrations to the `location` table of one database."""
 
 from __future__ import annotations
 
@@ -57,23 +57,23 @@ from workers.storage.mirror import (
 from workers.storage.row_writer import DELETED, Refresher, kind_of, parts
 
 CODEC: Final = BindingsCodec()
-WRONG_CLOCK_S: Final = 60  # nobody is believed who is further ahead
-DISTRUST_S: Final = 15.0  # somebody else writes to these rows
-CLOCK_LEAD_S: Final = 86_400  # a row from further in the future has a wrong clock
-Loaded = tuple[int, int, Binding]  # a row's number, its version, and what it says
-UNDER_WAY_S: Final = 30  # a note bears its time before others can read it
+WRONG_CLOCK_S: Final = 60  # tombstones further in the future are ignored
+DISTRUST_S: Final = 15.0  # how long whole rows are written after another writer was detected
+CLOCK_LEAD_S: Final = 86_400  # a row further in the future comes from a wrong clock
+Loaded = tuple[int, int, Binding]  # row id, version and binding
+UNDER_WAY_S: Final = 30  # a tombstone is timestamped before its commit makes it visible
 TIDY_S: Final = 60
 RETRY_S: Final = 60.0
 
-Tombstone = tuple[bytes, Binding]  # of an AoR
+Tombstone = tuple[bytes, Binding]  # AoR and removed binding
 
 
 class Removals:
-    """The notes in one database; where they cannot be kept there are none.
+    """The tombstones of removed contacts in one database, if it can hold that table.
 
-    A node that was cut off, or did not run, still has in memory what another one has removed since,
-    and perhaps a change of it that nobody has seen. The notes tell it that this is over. They are
-    kept for as long as what was removed could have lasted.
+    A node that was disconnected or stopped may still have a contact in memory that another node has
+    since removed, perhaps with an update that no other node has seen. The tombstone tells it that
+    the contact is gone. Tombstones are kept for as long as the removed contact could have lived.
     """
 
     def __init__(self, child: Child, database: Database, clock: DatabaseClock) -> None:
@@ -81,14 +81,14 @@ class Removals:
         self.is_usable = False
         kind = kind_of(database.engine.dialect)
         self._note = statements.note_removal(kind)
-        self._read_until = 0  # by the database's clock
+        self._read_until = 0  # in database time
         self._tidy_at = 0
         self._retry_at = 0.0
-        self._reason = ""  # why it is not usable
+        self._reason = ""  # why the table is unusable
         self._seen: set[tuple[int, int]] = set()
 
     def prepare(self) -> None:
-        """Find the table of notes, or make it, beside the work: that goes on without it."""
+        """Find or create the tombstone table. On failure, mirroring continues without it."""
         self._read_until = 0
         self._seen.clear()
         try:
@@ -110,7 +110,7 @@ class Removals:
             )
 
     def write(self, connection: Connection, removed: list[Tombstone]) -> None:
-        """Note removals, in the transaction that deletes their rows."""
+        """Write tombstones in the transaction that deletes their `location` rows."""
         if removed and self.is_usable:
             try:
                 self._write(connection, removed)
@@ -134,7 +134,7 @@ class Removals:
         connection.execute(self._note, sorted(rows, key=itemgetter("id")))
 
     def news(self) -> list[tuple[bytes, bytes]]:
-        """What has been noted since the last time: AoRs, and records that say what is removed."""
+        """Return the tombstones written since the last call, as (AoR, record) pairs."""
         if not self.is_usable and time.monotonic() >= self._retry_at:
             self.prepare()
         if not self.is_usable:
@@ -166,7 +166,7 @@ def _make_table(connection: Connection) -> None:
 
 
 class LocationMirror(Mirror):
-    """The registered phones."""
+    """The mirror of the location table in one SQL database."""
 
     rows = statements.LOCATION
     page_rows = statements.PAGE
@@ -178,23 +178,23 @@ class LocationMirror(Mirror):
         self.clock = DatabaseClock(database.engine.dialect)
         self.go_by_domains()
         replicated = child.config.replicates("location")
-        # What other nodes hold too has a version that beats no later one of theirs.
+        # With replication, a loaded row must not get a version that beats a peer's later change.
         self.clock_lead_s = 0 if replicated else CLOCK_LEAD_S
-        self.refresh_at = 0.0  # until then rows are written whole
+        self.refresh_at = 0.0  # until then, whole rows are written instead of refreshes
         self._refresher = Refresher(database.engine.dialect)
         self.removals = Removals(child, database, self.clock)
-        self.finds_users = False  # by an index
-        self.no_room = 0  # for so many rows
+        self.finds_users = False  # whether `username` has an index
+        self.no_room = 0  # rows that did not fit into the in-memory table
         self.kept = KeptParts()
         self.started = version_at(int(child.tables.slots.row(0).started_at))
 
     def go_by_domains(self) -> None:
-        """Which one rows do not name."""
+        """Update from the configuration which domain is omitted from rows."""
         self.home = home_left_out(self.child)
         self.reader = RowReader(default_domain(self.child), self.clock.as_seconds, not self.home)
 
     def begin_anew(self) -> None:
-        """If another domain is the first, write its rows without it, and those of the old with."""
+        """Apply a reload, rewriting the affected rows if the omitted domain has changed."""
         before = self.home
         self.go_by_domains()
         if self.home != before:
@@ -204,7 +204,7 @@ class LocationMirror(Mirror):
             self.note(concerned)
 
     def difference(self, key: bytes, payload: bytes | None) -> Difference | None:
-        """One row for each binding; a tombstone is none."""
+        """Return the row changes for an AoR, or None. Each binding except a tombstone is a row."""
         try:
             stored = [] if payload is None else decode(payload)
             if self.left and stored:
@@ -222,7 +222,7 @@ class LocationMirror(Mirror):
         return found._replace(known=found.known._replace(rest=rest_of(payload)))
 
     def _without_gone(self, key: bytes, stored: list[Binding]) -> list[Binding]:
-        """Forget contacts that others have removed since this node left the database whole."""
+        """Drop the contacts that another writer deleted since this node's clean shutdown."""
         rows = self.known.get(key, NOTHING).versions
         name = split_aor(key)[0] if self.home else key
         while True:
@@ -244,7 +244,7 @@ class LocationMirror(Mirror):
             stored = decode(payload)
 
     def group_of(self, keys: list[bytes]) -> CommitGroup:
-        """Plain refreshes apart from what needs whole rows."""
+        """Build a write batch that separates plain refreshes from whole-row writes."""
         if time.monotonic() < self.refresh_at:
             return super().group_of(keys)
         refreshed, known, others = sort_out(
@@ -258,7 +258,7 @@ class LocationMirror(Mirror):
         return group
 
     def execute(self, connection: Connection, group: CommitGroup) -> None:
-        """Refreshes first: most groups have nothing else."""
+        """Write a batch, starting with the refreshes, which are all that most batches have."""
         if group.refreshed and not self._refresher.write(connection, group.refreshed):
             self.refresh_at = time.monotonic() + DISTRUST_S
             raise NotAsKnown
@@ -268,7 +268,7 @@ class LocationMirror(Mirror):
         super().execute(connection, group)
 
     def _delete_unknown(self, connection: Connection, removed: list[Tombstone]) -> None:
-        """Rows of removed contacts that another node has written, where no number tells which."""
+        """Delete rows that another node wrote for removed contacts, if their ids are unknown."""
         vague = [(key, each) for key, each in removed if each.reg_id or stands_for_all(each)]
         if not vague or not self.finds_users:
             return
@@ -293,14 +293,17 @@ class LocationMirror(Mirror):
         super()._write(keys)
 
     def refuse_piece(self, key: bytes, piece: CommitGroup, error: BadStatement) -> None:
-        """The same; the phones that wait for it are told."""
+        """Handle a rejected write and record it, so that the waiting REGISTER fails."""
         super().refuse_piece(key, piece, error)
         versions = [version_of(row["kv_store"]) for row in piece.rows]
         versions += [tombstone.version for _, tombstone in piece.removed]
         self.refused.update(mark_of(key, version) for version in versions)
 
     def replaced(self, group: CommitGroup) -> dict[int, Row]:
-        """The same; rows say it, for OpenSIPS numbers them in its own way."""
+        """Map the id of each row being deleted to the new row for the same contact.
+
+        The rows are compared by content, because OpenSIPS assigns ids differently.
+        """
         if not group.rows or not group.deleted:
             return {}
         statement = statements.of_numbers(each["identity"] for each in group.deleted)
@@ -314,11 +317,11 @@ class LocationMirror(Mirror):
         }
 
     def plain_row(self, row: Row) -> Row:
-        """The row in ASCII."""
+        """Return the row with its text escaped to ASCII."""
         return plain_row(row)
 
     def compare(self) -> int:
-        """The same; afterwards what others have removed is known as well."""
+        """Compare the table with the database, after inspecting it and preparing the tombstones."""
         try:
             self.finds_users = self.database.transaction(self._look)
         except BadStatement as error:
@@ -330,28 +333,28 @@ class LocationMirror(Mirror):
         return super().compare()
 
     def look_again(self) -> None:
-        """As said, and count anew what finds no room."""
+        """Start a rescan and reset the count of rows that did not fit."""
         self.no_room = 0
         super().look_again()
 
     def all_read(self) -> None:
-        """Say how many rows the table could not take."""
+        """Log how many rows did not fit into the in-memory location table."""
         if self.no_room:
             room = {"rows": self.no_room, "capacity": self.table.capacity}
             self.child.log.error("row not loaded", reason="location table full", **room)
 
     def _look(self, connection: Connection) -> bool:
-        """Whose clock rows go by; whether they can be found by their user without a search."""
+        """Detect the time zone that rows use. Return True if `username` has an index."""
         self.clock.read(connection)
         try:
             indexes = inspect(connection).get_indexes(schema.location.name)
         except NoSuchTableError:
-            return False  # reading the rows says so in the usual way
+            return False  # reading the rows will report the missing table
         self.clock.is_local = connection.execute(statements.of_others()).first() is not None
         return any(index["column_names"][:1] == ["username"] for index in indexes)
 
     def hear(self) -> None:
-        """Remove what other nodes have removed, unless it has been registered again since."""
+        """Remove contacts that other nodes have removed, unless they re-registered since."""
         latest = version_at(int(time.time()) + WRONG_CLOCK_S)
         for key, record in self.removals.news():
             if CODEC.sound(record) and CODEC.newest(record) < latest:
@@ -368,7 +371,7 @@ class LocationMirror(Mirror):
                 return
 
     def take_over(self, rows: list[Row]) -> int:
-        """Merge the bindings of each AoR into its record."""
+        """Merge loaded rows into each AoR's record. Return the number of changed records."""
         if rows and isinstance(rows[0]["expires"], datetime):  # OpenSIPS 2.2, version 1011
             raise self.unusable(BadSchema("location.expires is a date: sipherd db check"))
         found: dict[bytes, list[Loaded]] = {}
@@ -381,9 +384,9 @@ class LocationMirror(Mirror):
         return sum(self._take_over_one(key, loaded) for key, loaded in found.items())
 
     def _version_of_others(self, key: bytes, binding: Binding) -> int:
-        """That of a row which OpenSIPS has written: later than all from before this start.
+        """Return the version for a row that OpenSIPS wrote, above any from before this start.
 
-        Only one of them runs at a time, and its clock may show another zone than ours.
+        Only one of the two servers runs at a time, and OpenSIPS may use another time zone.
         """
         version = version_at(binding.modified) or 1
         payload = self.table.snapshot(key)[0]
@@ -394,7 +397,10 @@ class LocationMirror(Mirror):
         return version
 
     def _take_over_one(self, key: bytes, loaded: list[Loaded]) -> bool:
-        """One AoR; what the table cannot take is not remembered, so that nobody deletes it."""
+        """Merge one AoR's rows into its record. Return True if the record changed.
+
+        Rows that the table cannot hold are not recorded as known, so that they are not deleted.
+        """
         before = self.known.get(key, NOTHING)
         rows = before.versions
         if all(rows.get(identity) == version for identity, version, _ in loaded):
@@ -414,7 +420,7 @@ class LocationMirror(Mirror):
             return False
         rows.update({identity: version for identity, version, _ in loaded})
         self.known[key] = known_of(rows.items(), told=before.told)
-        self.pending[key] = None  # the table may know better
+        self.pending[key] = None  # the in-memory record may be newer
         return changed
 
     def _merge(self, key: bytes, loaded: list[Binding], now: int) -> bool:

@@ -1,4 +1,4 @@
-"""A table of an SQL database as the mirror of a shared one."""
+"""Base class for mirroring a shared-memory table to a table in an SQL database."""
 
 from __future__ import annotations
 
@@ -27,28 +27,28 @@ from workers.storage.shutdown_marker import left_since
 from workers.system.clocks import wall_ms
 
 COUNTER_BITS: Final = 16
-ROWS: Final = 500  # read at a time
-RECORDS: Final = 2_000  # gone through at a time
+ROWS: Final = 500  # rows read per rescan step
+RECORDS: Final = 2_000  # records checked per rescan step
 
 
 class NotAsKnown(Exception):
-    """A row is not as this node has left it: the transaction was rolled back."""
+    """Another writer changed a row, so the transaction was rolled back."""
 
 
 class CommitGroup:
-    """What one transaction writes, and what is known of each record after it."""
+    """The row changes of one transaction, and each record's known state after the commit."""
 
     def __init__(self) -> None:
         self.rows: list[Row] = []
         self.refreshed: list[Refresh] = []
         self.deleted: list[dict[str, Any]] = []
-        self.removed: list[tuple[bytes, Binding]] = []  # tombstones that others are to know
-        self.known: dict[bytes, KnownRows | None] = {}  # None: nothing is left of it
+        self.removed: list[tuple[bytes, Binding]] = []  # tombstones to publish for other nodes
+        self.known: dict[bytes, KnownRows | None] = {}  # None: the record has no rows left
 
     def pieces(self, replaced: dict[int, Row]) -> Iterator[CommitGroup]:
-        """The same in transactions of their own: what goes, then each row with what it replaces.
+        """Split the batch into transactions: deletions, then each row with those it replaces.
 
-        No plain refresh is among them: none is made of a record after a transaction that failed.
+        Refreshes are omitted, because none are made for a record after a failed transaction.
         """
         rest = CommitGroup()
         rest.removed = self.removed
@@ -63,13 +63,14 @@ class CommitGroup:
 
 
 def second_look(mirror: Mirror, since: int) -> Iterator[bool]:
-    """Step by step: take over what others wrote, and have written again what is missing.
+    """Rescan a database in steps: load other writers' rows and requeue the missing ones.
 
-    `since` is the version of a change of now: later ones may be written behind our back.
+    `since` is the version of a change made now. Rows with later versions may be written during the
+    scan, so they do not count as missing.
 
-    Other servers may have written to it, and it may be a replica that lacks its last second, or a
-    copy of yesterday. A few rows are read at a time, for REGISTERs wait for what is written
-    between.
+    Other servers may have written to the database, or it may be a lagging replica or a restored
+    backup. Each step reads only a few rows, because REGISTER responses wait for the writes between
+    steps.
     """
     seen = array("Q")
     for rows in mirror.pages(ROWS):
@@ -77,7 +78,7 @@ def second_look(mirror: Mirror, since: int) -> Iterator[bool]:
         mirror.take_over(rows)
         yield True
     mirror.all_read()
-    mirror.hear()  # what others have removed is not missing
+    mirror.hear()  # rows that other nodes removed do not count as missing
     keys = list(mirror.known)
     for start in range(0, len(keys), RECORDS):
         for key in keys[start : start + RECORDS]:
@@ -96,15 +97,15 @@ def second_look(mirror: Mirror, since: int) -> Iterator[bool]:
 
 
 def has(numbers: array[int], wanted: int) -> bool:
-    """Whether a number is among some in their order."""
+    """Return True if a sorted array contains a number."""
     at = bisect_left(numbers, wanted)
     return at < len(numbers) and numbers[at] == wanted
 
 
 class Mirror(FollowedTable[KnownRows]):
-    """The rows of one table in one database, as far as this node knows them.
+    """This node's view of one table's rows in one SQL database.
 
-    The kinds of rows say what differs, how a row is taken over, and what is known of it.
+    Subclasses compute the row changes for a record and load rows into memory.
     """
 
     rows: Versioned
@@ -114,47 +115,47 @@ class Mirror(FollowedTable[KnownRows]):
         super().__init__(child, database, table_id, table)
         self.database = database
         self.title = self.rows.table.name
-        self.left = 0  # versions below this one were there when this node left; 0: nobody knows
+        self.left = 0  # lower versions were in the database at the last shutdown; 0 if unknown
         (key,) = self.rows.table.primary_key.columns
         self.identity = key.name
         self._as_bytes = isinstance(self.rows.mark, bytes)
         self._writer = RowWriter(self.rows, database.engine.dialect)
         self._delete = delete_known(self.rows, kind_of(database.engine.dialect))
 
-    # -- what the kinds say ----------------------------------------------------------------------
+    # -- Implemented by subclasses ---------------------------------------------------------------
 
     def difference(self, key: bytes, payload: bytes | None) -> Difference | None:
-        """What has to be written so that the database says what the table says."""
+        """Return the row changes that bring the database in line with a record, or None."""
         raise NotImplementedError
 
     def plain_row(self, row: Row) -> Row:
-        """The row for a database that refuses other characters than ASCII."""
+        """Return the row in ASCII, for a database that rejects other characters."""
         raise NotImplementedError
 
     def take_over(self, rows: list[Row]) -> int:
-        """Take over into the table what only the database has; how many records have changed.
+        """Load rows into the in-memory table and return the number of changed records.
 
-        Rows are remembered in `known`, except those that the table could not take: they are let be.
+        Loaded rows are recorded in `known`. Rows that the table cannot hold are left alone.
         """
         raise NotImplementedError
 
     def replaced(self, group: CommitGroup) -> dict[int, Row]:
-        """Of the rows of one record that are to be deleted: in which new row each lives on."""
+        """Map the id of each of a record's deleted rows to the new row that replaces it."""
         return {each["identity"]: row for each in group.deleted for row in group.rows}
 
     def unusable(self, error: BadSchema) -> Unavailable:
-        """The table does not fit: what to raise instead."""
+        """Handle a table with the wrong schema and return the exception to raise."""
         self.database.give_up(str(error))
         return Unavailable(str(error))
 
     def look_again(self) -> None:
-        """As said; nothing holds up what is to be written."""
+        """Start an incremental rescan, which does not hold up pending writes."""
         self.looks = second_look(self, wall_ms() << COUNTER_BITS)
 
-    # -- telling the database --------------------------------------------------------------------
+    # -- Writing to the database -----------------------------------------------------------------
 
     def flush(self) -> None:
-        """Write all that is pending, a transaction for each batch; raises Unavailable."""
+        """Write all pending changes, one transaction per batch. Raise Unavailable if down."""
         while self.pending:
             keys = list(islice(self.pending, BATCH))
             self._write(keys)
@@ -164,7 +165,7 @@ class Mirror(FollowedTable[KnownRows]):
         self.left = 0
 
     def _write(self, keys: list[bytes]) -> None:
-        """One transaction; of one that is refused each half by itself, down to what is refused."""
+        """Write records in one transaction. If it is rejected, bisect to find the bad record."""
         group = self.group_of(keys)
         if not group.known:
             return
@@ -179,9 +180,9 @@ class Mirror(FollowedTable[KnownRows]):
                 self._write_plainly(keys[0])
 
     def _write_plainly(self, key: bytes) -> None:
-        """A record that the database refuses once more: row by row, in letters that it surely has.
+        """Retry a rejected record row by row, in ASCII.
 
-        What it still refuses is tried again with the next change of the record.
+        Rows that are still rejected are retried when the record next changes.
         """
         group = self.group_of([key])
         group.rows = [self.plain_row(row) for row in group.rows]
@@ -196,18 +197,18 @@ class Mirror(FollowedTable[KnownRows]):
             self._learn(group)
 
     def refuse_piece(self, key: bytes, piece: CommitGroup, error: BadStatement) -> None:
-        """Say what of a record is not in the database."""
+        """Report a part of a record that the database rejected."""
         self.refuse("row refused", key, error)
 
     def group_of(self, keys: list[bytes]) -> CommitGroup:
-        """What one transaction has to write so that the database says what the table says."""
+        """Build the write batch that brings the database in line with these records."""
         group = CommitGroup()
         for key in keys:
             self.add_to(group, key, self.table.snapshot(key)[0])
         return group
 
     def add_to(self, group: CommitGroup, key: bytes, payload: bytes | None) -> None:
-        """What has to be written of one record."""
+        """Add one record's row changes to a write batch."""
         found = self.difference(key, payload)
         if found is not None:
             group.rows += found.rows
@@ -217,7 +218,7 @@ class Mirror(FollowedTable[KnownRows]):
                 group.deleted.append({"identity": identity, "known": self._digits(version)})
 
     def _commit(self, group: CommitGroup) -> None:
-        """One transaction; the rows in order of their keys, so that two nodes cannot deadlock."""
+        """Commit a write batch, with rows in key order so that two nodes cannot deadlock."""
         group.rows.sort(key=itemgetter(self.identity))
         group.refreshed.sort()
         group.deleted.sort(key=itemgetter("identity"))
@@ -237,7 +238,7 @@ class Mirror(FollowedTable[KnownRows]):
         self.counters.add(ids.STORAGE_ROWS_DELETED, len(group.deleted))
 
     def _learn(self, group: CommitGroup) -> None:
-        """All of it is in the database."""
+        """Update the known database state after a batch has been written."""
         for key, known in group.known.items():
             if known is None:
                 self.known.pop(key, None)
@@ -245,7 +246,7 @@ class Mirror(FollowedTable[KnownRows]):
                 self.known[key] = known
 
     def execute(self, connection: Connection, group: CommitGroup) -> None:
-        """The statements of a transaction."""
+        """Execute a write batch's deletes and upserts inside a transaction."""
         for some in parts(group.deleted, DELETED):
             connection.execute(self._delete, some)
         if group.rows:
@@ -255,12 +256,12 @@ class Mirror(FollowedTable[KnownRows]):
         digits = f"{version:016x}"
         return digits.encode() if self._as_bytes else digits
 
-    # -- learning from the database --------------------------------------------------------------
+    # -- Reading from the database ---------------------------------------------------------------
 
     def compare(self) -> int:
-        """Take over what only the database has; afterwards every difference is pending.
+        """Load the records that only the database has, and queue every other difference.
 
-        How many records of the table have changed.
+        Return the number of in-memory records that changed.
         """
         self.forget()
         changed = 0
@@ -275,10 +276,10 @@ class Mirror(FollowedTable[KnownRows]):
         return changed
 
     def all_read(self) -> None:
-        """Every row has been seen."""
+        """Hook that is called after all rows of the table have been read."""
 
     def pages(self, limit: int) -> Iterator[list[Row]]:
-        """All rows, so many at a time, in the order of their numbers."""
+        """Yield all rows in primary key order, in pages of `limit` rows."""
         statement = page(self.rows.table, limit)
         after = -1
         names = [column.name for column in statement.selected_columns]
@@ -293,22 +294,22 @@ class Mirror(FollowedTable[KnownRows]):
     def _fetch(self, statement: Any, after: int) -> Any:
         try:
             return self.database.fetch(statement, after=after)
-        except BadStatement as error:  # nothing but a table that is not as it should be
+        except BadStatement as error:  # this query can only fail on a wrong schema
             raise self.unusable(BadSchema(str(error))) from None
 
 
 def version_at(seconds: int) -> int:
-    """The version that a change of that moment would have."""
+    """Return the version that a change made at this Unix time would have."""
     return seconds * 1_000 << COUNTER_BITS
 
 
 def default_domain(child: Child) -> bytes:
-    """The domain of rows without one."""
+    """Return the domain for rows without one: the first local domain or listener address."""
     config = child.config
     host = config.listen.udp[0].host
     return next(iter(config.node.domains), f"[{host}]" if ":" in host else host).encode()
 
 
 def home_left_out(child: Child) -> bytes:
-    """The domain that rows do not name; nothing where they name each."""
+    """Return the domain that is omitted from `location` rows, or b"" if none is."""
     return b"" if child.config.storage.use_domain else default_domain(child)

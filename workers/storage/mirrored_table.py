@@ -1,4 +1,4 @@
-"""A shared table as a database is told of it: what that holds, and has yet to be told."""
+"""Base class for mirroring a shared table to a database: known state and pending writes."""
 
 from __future__ import annotations
 
@@ -11,17 +11,17 @@ from proxy.shm.table import Table
 from workers.runtime.child import Child
 from workers.storage.circuit_breaker import Reachable
 
-BATCH: Final = 2_000  # records gone through at a time
-SPARE_NOTES: Final = 20_000  # beyond those that can matter, before the others are forgotten
+BATCH: Final = 2_000  # records scanned at a time
+SPARE_NOTES: Final = 20_000  # surplus pending keys that are tolerated before pruning
 
-Knowledge = TypeVar("Knowledge")  # what is known of a record in the database
+Knowledge = TypeVar("Knowledge")  # what is known about a record's copy in the database
 
 
 class FollowedTable(Generic[Knowledge]):
-    """What has changed in one table, and what one database has of it as far as this node knows."""
+    """The pending changes of one shared table, and this node's view of one database's copy."""
 
-    title: str  # for the log
-    is_vital = True  # a database in which this table cannot be used is none
+    title: str  # table name for the log
+    is_vital = True  # if this table is unusable, the whole database counts as down
     hears_every_s: ClassVar[float] = 1.0
 
     def __init__(self, child: Child, database: Reachable, table_id: int, table: Table) -> None:
@@ -32,47 +32,45 @@ class FollowedTable(Generic[Knowledge]):
         self.counters = child.tables.slots.counters(child.slot)
         self.known: dict[bytes, Knowledge] = {}
         self.pending: dict[bytes, None] = {}
-        self.current = False  # whether `known` is what the database holds
-        self.looks: Iterator[bool] = iter(())  # what has become of it while it was away
-        self.refused: set[int] = (
-            set()
-        )  # marks of what it does not take (proxy/storage/rejected_writes.py)
-        self.whole_at = 0  # when it last had everything, in wall seconds
+        self.current = False  # whether `known` matches the database
+        self.looks: Iterator[bool] = iter(())  # remaining steps of the rescan after an outage
+        self.refused: set[int] = set()  # hashes of the changes that the database rejected
+        self.whole_at = 0  # Unix time at which the database last had all changes
         self.retry_at = 0.0
         self.hear_at = 0.0
 
-    # -- what the kinds of databases say ---------------------------------------------------------
+    # -- Implemented for each kind of database ---------------------------------------------------
 
     def flush(self) -> None:
-        """Write all that is pending; raises Unavailable."""
+        """Write all pending changes. Raise Unavailable if the database is down."""
         raise NotImplementedError
 
     def compare(self) -> int:
-        """Take over what only the database has; afterwards every difference is pending.
+        """Load the records that only the database has, and queue every other difference.
 
-        How many records of the table have changed.
+        Return the number of in-memory records that changed.
         """
         raise NotImplementedError
 
     def hear(self) -> None:
-        """Learn what other nodes have done since the last time."""
+        """Apply the changes that other nodes have made since the last poll."""
 
     def look_again(self) -> None:
-        """The database was away: find out beside the work what has become of what it held."""
+        """Start an incremental rescan of the database after an outage."""
 
     def begin_anew(self) -> None:
-        """Go by the settings that a reload has brought."""
+        """Apply the settings of a reloaded configuration."""
 
-    # -- what is to be told ----------------------------------------------------------------------
+    # -- Pending changes -------------------------------------------------------------------------
 
     def note(self, keys: Iterable[bytes]) -> None:
-        """These records have changed."""
+        """Queue changed records for writing."""
         self.pending.update(dict.fromkeys(keys))
         if len(self.pending) > self.table.count + len(self.known) + SPARE_NOTES:
             self._forget()
 
     def _forget(self) -> None:
-        """Drop notes of records that have come and gone without the database."""
+        """Drop the pending keys of records that were deleted before ever being written."""
         table = self.table
         self.pending = {
             key: None
@@ -81,13 +79,13 @@ class FollowedTable(Generic[Knowledge]):
         }
 
     def note_stripe(self, stripe: int) -> None:
-        """Any record of a stripe may have changed."""
+        """Queue all records of a stripe, because any of them may have changed."""
         table = self.table
         self.note(key for key, _ in table.scan_stripe(stripe))
         self.note([key for key in self.known if table.hash_of(key) & table.stripe_mask == stripe])
 
     def note_all(self) -> None:
-        """Compare every record."""
+        """Queue every record for comparison with the database."""
         self.counters.add(ids.STORAGE_COMPARISONS)
         for keys in self._every_key():
             self.note(keys)
@@ -98,25 +96,25 @@ class FollowedTable(Generic[Knowledge]):
             yield [key for key, _ in records]
 
     def refuse(self, event: str, key: bytes, reason: Exception) -> None:
-        """Count and log what cannot be written, or not be read."""
+        """Count and log a record that cannot be written or loaded."""
         self.counters.add(ids.STORAGE_ROWS_REFUSED)
         self.child.log.error(event, table=self.title, key=key, error=reason)
 
-    # -- what is known ---------------------------------------------------------------------------
+    # -- Known database state --------------------------------------------------------------------
 
     def forget(self) -> None:
-        """Others are told what this one will not hear of."""
+        """Discard the known state and pending changes, so the next use needs a full comparison."""
         self.current = False
         self.known, self.pending, self.looks = {}, {}, iter(())
 
     def set_aside(self) -> None:
-        """Another database is told from now on; this one may have to take its place."""
+        """Put this database on standby because another one now receives the writes."""
         self.forget()
 
     def has_all_until(self, moment: int) -> None:
-        """All that was changed until then, in wall seconds, has been written."""
+        """Record that all changes up to the Unix time `moment` have been written."""
         self.whole_at = moment
 
     def look_on(self) -> bool:
-        """The next step of looking again; False when there is none."""
+        """Run the next step of the rescan. Return False when no step is left."""
         return next(self.looks, False)

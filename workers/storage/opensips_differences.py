@@ -1,6 +1,6 @@
-"""What a database tells of the OpenSIPS that used it: where its users would notice a difference.
+"""Finds signs in an OpenSIPS database that its users would notice a change with sipherd.
 
-`sipherd db check` prints these sentences. Each names the setting that restores OpenSIPS' way.
+`sipherd db check` prints the findings. Each names the setting that restores the OpenSIPS behaviour.
 """
 
 from __future__ import annotations
@@ -21,16 +21,16 @@ from proxy.storage.modes import NO_DB
 from workers.settings.sections import Config
 from workers.storage.setup import with_database
 
-ROWS: Final = 100_000  # that are looked at
-ZONE_STEP_S: Final = 900  # a DATETIME has no zone, and these differ by quarters of an hour
-LARGEST_HASH: Final = 24  # bits
+ROWS: Final = 100_000  # rows examined per table
+ZONE_STEP_S: Final = 900  # a DATETIME has no zone, and zones differ by multiples of 15 minutes
+LARGEST_HASH: Final = 24
 USUAL_HASH: Final = 4_096
 
 Habit = Callable[[Connection, Config], Iterator[str]]
 
 
 def habits(url: str, config: Config) -> list[str]:
-    """Sentences about a database; none where nothing would be different."""
+    """Return a message for each difference from OpenSIPS that the database's rows suggest."""
 
     def work(connection: Connection) -> list[str]:
         have = set(inspect(connection).get_table_names())
@@ -49,7 +49,7 @@ def _rows(connection: Connection, *columns: Any) -> Sequence[Any]:
 
 
 def contacts(connection: Connection, config: Config) -> Iterator[str]:
-    """Registered phones."""
+    """Yield the differences suggested by OpenSIPS rows in the `location` table."""
     table, settings = schema.location.c, config.registrar
     columns = (table.username, table.domain, table.expires, table.last_modified, table.kv_store)
     rows = [
@@ -72,7 +72,7 @@ def contacts(connection: Connection, config: Config) -> Iterator[str]:
 
 
 def _lifetime(row: Any) -> int:
-    """For how long a phone has registered, but for the zone."""
+    """Return a contact's registration time in seconds, off by the unknown UTC offset."""
     try:
         changed = row.last_modified
         if isinstance(changed, str):
@@ -83,7 +83,7 @@ def _lifetime(row: Any) -> int:
 
 
 def calls(connection: Connection, config: Config) -> Iterator[str]:
-    """Calls that are up."""
+    """Yield the differences suggested by OpenSIPS rows in the `dialog` table."""
     table, settings = schema.dialog.c, config.dialog
     columns = (table.dlg_id, table.callid, table.profiles, table.vars, table.caller_sock)
     rows = [row for row in _rows(connection, *columns) if not version_of(row._mapping)]
@@ -119,7 +119,7 @@ def calls(connection: Connection, config: Config) -> Iterator[str]:
 
 
 def users(connection: Connection, config: Config) -> Iterator[str]:
-    """Passwords."""
+    """Yield a message if subscribers have only plaintext passwords that would be ignored."""
     table = schema.subscriber.c
     plain = select(func.count()).where(table.ha1 == "", table.password != "")
     count = connection.execute(plain).scalar_one()

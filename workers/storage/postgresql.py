@@ -1,6 +1,6 @@
-"""Connections to PostgreSQL whose every call ends, also behind pgbouncer.
+"""PostgreSQL connections on which every call has a timeout, even behind pgbouncer.
 
-What holds for a session may hold for somebody else's there, so each transaction begins with it.
+pgbouncer shares sessions between clients, so the timeouts are set per transaction.
 """
 
 from __future__ import annotations
@@ -15,24 +15,24 @@ from sqlalchemy import Connection, Engine, create_engine, event
 from sqlalchemy.engine import URL
 from sqlalchemy.pool import NullPool
 
-INTERVAL_S: Final = 0.1  # between two looks for a signal
-READ_TIMEOUT: Final = "read_timeout"  # behind a URL, as with MySQL
+INTERVAL_S: Final = 0.1  # interval between checks for signals
+READ_TIMEOUT: Final = "read_timeout"  # URL query parameter, as for MySQL
 
 
 class MortalConnection(psycopg.Connection[Any]):
-    """One that gives a silent server up: nothing else notices a process that has stopped."""
+    """A psycopg connection with a client-side timeout, the only way to detect a hung server."""
 
     longest_s = 0.0
 
     def wait(
         self, gen: PQGen[RV], interval: float = INTERVAL_S, timeout: float | None = None
     ) -> RV:
-        """Wait for the server, but not for ever."""
+        """Wait for the server's response, and close the connection on timeout."""
         try:
             return super().wait(gen, interval, timeout or self.longest_s)
-        except psycopg.OperationalError:  # the driver's name for a timeout is not public
+        except psycopg.OperationalError:  # the driver's timeout exception is not public
             if self.pgconn.transaction_status != TransactionStatus.ACTIVE:
-                raise  # the server has answered, or the connection has ended
+                raise  # not a timeout: the server responded or the connection ended
             self.pgconn.finish()
             raise psycopg.OperationalError(f"no answer within {self.longest_s} s") from None
 
@@ -40,22 +40,22 @@ class MortalConnection(psycopg.Connection[Any]):
 def make_engine(
     url: URL, reading: bool, longest_s: float, *, connect_s: int, silence_s: int, locked_s: int
 ) -> Engine:
-    """An engine with one connection at a time.
+    """Create an unpooled PostgreSQL engine with timeouts.
 
-    `silence_s` is how long others' rows may stay locked by a server of ours that was cut off, and
-    `locked_s` how long ours waits for them.
+    `silence_s` limits how long a disconnected node can keep rows locked, and `locked_s` how long
+    this node waits for a lock.
     """
     patience = float(str(url.query.get(READ_TIMEOUT, longest_s)))
     asked: dict[str, Any] = {
         "connect_timeout": connect_s,
-        "prepare_threshold": None,  # pgbouncer may give the next transaction another session
+        "prepare_threshold": None,  # pgbouncer may run the next transaction in another session
     }
     engine = create_engine(
         url.difference_update_query([READ_TIMEOUT]),
         connect_args={name: value for name, value in asked.items() if name not in url.query},
         paramstyle="format",
         poolclass=NullPool,
-        use_native_hstore=False,  # which would ask for its number at each connection
+        use_native_hstore=False,  # avoids an OID query on each connection
     )
     kind = type("Connection", (MortalConnection,), {"longest_s": patience})
     event.listen(engine, "do_connect", partial(_connect, kind))

@@ -1,7 +1,7 @@
-"""The storage process: follows the change ring, writes in groups, answers what workers ask.
+"""The storage process: follows the change ring, writes in batches and serves queries.
 
-Each turn takes what has gathered and writes it in one transaction; then all who wait for it are
-told at once. While a database is away the notes are still read, so that nothing is lost but time.
+Each iteration writes the accumulated changes in one transaction and then notifies all waiting
+workers. The ring is also read while a database is down, so changes are delayed but not lost.
 """
 
 from __future__ import annotations
@@ -57,23 +57,24 @@ from workers.storage.subscriber_preload import UserGroups
 from workers.system.kernel_addresses import Address, AddressWatch
 from workers.system.wakeups import add_to
 
-NOTES: Final = 5_000  # of one transaction, at most
-QUESTIONS: Final = 50  # answered between two transactions
-IDLE_S: Final = 0.2  # the ring holds some seconds of changes
+NOTES: Final = 5_000  # changes per transaction
+QUESTIONS: Final = 50  # queries served between two transactions
+IDLE_S: Final = 0.2  # the ring holds only a few seconds of changes
 RETRY_S: Final = 0.25
 REPEAT_S: Final = 0.005
 STATUS_S: Final = 1.0
-LAST_WORDS_S: Final = 2.0  # how long workers that are being stopped are followed
+LAST_WORDS_S: Final = 2.0  # how long to keep writing the changes of stopping workers
 
 
 LOOK_S: Final = 0.1
 
 
 class Arrivals:
-    """The addresses that this server listens on, as they come and go.
+    """Rescans the databases when one of the listening addresses appears on this machine.
 
-    Servers that share a database and have no link know nothing else of each other. After a split,
-    the one that goes on has run all the time, and lacks whoever registered at the other one.
+    Servers that share a database but no cluster link learn about each other only through it. After
+    a split brain, the server that takes over has been running all along and lacks the registrations
+    made on the other one.
     """
 
     def __init__(self, child: Child, stores: DatabaseSet) -> None:
@@ -83,11 +84,11 @@ class Arrivals:
         self._here: dict[Address, bool] = {}
         self._watch: AddressWatch | None = None
         if config.storage.mode in MIRRORED and not config.replicates(contents.LOCATION):
-            with suppress(OSError):  # where there is no netlink, `ul_sync` does it
+            with suppress(OSError):  # without netlink, the operator has to run `ul_sync`
                 self._watch = AddressWatch()
 
     def tick(self, now: float) -> None:
-        """Look on, beside the work, at what the databases hold, if an address has just come."""
+        """Start a background rescan of the databases if a listening address has just appeared."""
         if self._watch is None or now < self._look_at:
             return
         self._look_at = now + LOOK_S
@@ -115,11 +116,10 @@ WAITING: Final = 1_000
 
 
 class Job(NamedTuple):
-    """A query that waits for a thread.
+    """A policy's SQL statement that is waiting for a thread.
 
-    A few threads with connections of their own, most of which can only read; the database itself
-    ends what takes too long. Answers are handed back to the process's loop, which alone speaks to
-    workers.
+    A few threads run these on their own connections, and the database aborts those that take too
+    long. Results are passed back to the main loop, which alone communicates with workers.
     """
 
     question: StorageQuery
@@ -129,11 +129,15 @@ class Job(NamedTuple):
 
 
 class Queries:
-    """The queries of all workers; `take` puts one in, `deliver` sends what has been answered."""
+    """A thread pool for the SQL statements of policies.
+
+    `Queries.take` queues a statement, and `Queries.deliver` sends the results to the workers.
+    """
 
     def __init__(self, child: Child, databases: Sequence[Database], answerer: QueryHandler) -> None:
         self.child = child
-        self.databases = databases  # the loop's own: asked only whether they may be used
+        # owned by the main loop; used only to check whether they are allowed
+        self.databases = databases
         self.answerer = answerer
         self.jobs: queue.SimpleQueue[Job] = queue.SimpleQueue()
         self.done: queue.SimpleQueue[tuple[StorageQuery, int, list[Fields]]] = queue.SimpleQueue()
@@ -141,7 +145,9 @@ class Queries:
         self.wake_fd = -1
 
     def take(self, question: StorageQuery) -> None:
-        """A question has come."""
+        """Queue a policy's statement, or fail it at once if it is malformed or the queue is
+        full.
+        """
         try:
             seconds, statement, values = decode_query(question.fields)
         except ValueError:
@@ -157,12 +163,12 @@ class Queries:
             thread.start()
 
     def deliver(self) -> None:
-        """Tell workers what has been answered."""
+        """Send the completed results to the workers."""
         while not self.done.empty():
             self.answerer.send(*self.done.get())
 
     def work(self) -> None:
-        """A thread: one query after the other, on connections of its own."""
+        """Run queued statements forever, on this thread's own connections."""
         log = self.child.log
         urls = [each.url.render_as_string(hide_password=False) for each in self.databases]
         readers = [ReadOnlyDatabase(url, log) for url in urls]
@@ -172,16 +178,17 @@ class Queries:
         while True:
             job = self.next_job(databases)
             left = job.until - time.monotonic()
-            if left > 0:  # else nobody waits for it any more
+            if left > 0:  # otherwise the worker has already timed out
                 changes = job.question.kind == Kind.CHANGE
                 answer = self.change(writers, job, left) if changes else None
                 self.done.put((job.question, *(answer or self.answer(readers, job, left))))
                 add_to(self.wake_fd)
 
     def next_job(self, databases: list[tuple[Database, Database]]) -> Job:
-        """Wait for one, and see meanwhile whether databases are back: each beside the loop's own.
+        """Wait for the next statement, probing the databases that are down in the meantime.
 
-        Else the first query would fail that comes after they were away, however much later.
+        Without the probes, the first query after an outage would fail, however much later.
+        `databases` pairs each of this thread's databases with the main loop's.
         """
         while True:
             away = [(each, own) for each, own in databases if each.breaker.failures]
@@ -194,7 +201,7 @@ class Queries:
     def answer(
         self, readers: list[ReadOnlyDatabase], job: Job, seconds: float
     ) -> tuple[int, list[Fields]]:
-        """A status and rows: of the first database that can answer."""
+        """Run a query on the first database that responds, and return (status, rows)."""
         for reader, own in zip(readers, self.databases, strict=True):
             if not own.breaker.allowed:
                 continue
@@ -202,7 +209,7 @@ class Queries:
                 return reader.read(job.statement, job.values, seconds)
             except Unavailable:
                 continue
-            except UnknownLetters:  # no row can have them
+            except UnknownLetters:  # no row can contain these characters
                 return Status.ANSWERED, []
             except BadStatement as error:
                 self.child.log.error("query refused", kind="policy", error=error)
@@ -212,9 +219,9 @@ class Queries:
     def change(
         self, writers: list[ChangedDatabase], job: Job, seconds: float
     ) -> tuple[int, list[Fields]]:
-        """A status, and how many rows the first database has changed that can be reached.
+        """Run a write on the first reachable database, and return its status and row count.
 
-        If that fails no other is tried: nobody could tell in which of them it was done.
+        There is no failover, because it would be unclear which database applied the write.
         """
         for writer, own in zip(writers, self.databases, strict=True):
             if not own.breaker.allowed or not writer.database.is_well():
@@ -230,7 +237,7 @@ class Queries:
 
 
 class ChangedDatabase:
-    """A database in which one thread changes what policies want."""
+    """One thread's writable database connection for the statements of policies."""
 
     def __init__(self, url: str, log: Any) -> None:
         self.database = Database(url, log, of_policies=True)
@@ -238,7 +245,7 @@ class ChangedDatabase:
     def change(
         self, statement: str, values: dict[str, Value], seconds: float
     ) -> tuple[int, list[Fields]]:
-        """How many rows it has changed, within so many seconds."""
+        """Execute a write within `seconds` and return the number of affected rows as a result."""
 
         def work(connection: Any) -> int:
             self.database.bound(connection, seconds, 1)
@@ -250,7 +257,7 @@ class ChangedDatabase:
 
 
 class ReadOnlyDatabase:
-    """A database that is only read, by one thread."""
+    """One thread's read-only database connection for the queries of policies."""
 
     def __init__(self, url: str, log: Any) -> None:
         self.database = Database(url, log, reading=True)
@@ -258,7 +265,7 @@ class ReadOnlyDatabase:
     def read(
         self, statement: str, values: dict[str, Value], seconds: float
     ) -> tuple[int, list[Fields]]:
-        """Names of columns, then rows; within so many seconds."""
+        """Run a query within `seconds`. Return the status and rows, column names first."""
 
         def work(connection: Any) -> tuple[int, list[Fields]]:
             self.database.bound(connection, seconds, SQL_ROWS + 1)
@@ -276,7 +283,7 @@ class ReadOnlyDatabase:
 
 
 class StorageProcess:
-    """The loop, and what is due in it."""
+    """The main loop of the storage process and its periodic tasks."""
 
     def __init__(self, child: Child) -> None:
         settings = child.config.storage
@@ -333,7 +340,10 @@ class StorageProcess:
         self.report()
 
     def prepare(self, child: Child) -> Commit | None:
-        """Read what a reload adds; rows, and REGISTERs that are decided here, go by it as well."""
+        """Prepare a reload: load added gateway tables and return the commit function, or None.
+
+        The commit also applies the new settings to the mirrors and the sql-only registrar.
+        """
         commit = self.gateways.prepare(child)
         if commit is None:
             return None
@@ -348,7 +358,7 @@ class StorageProcess:
         return commit_all
 
     def serve(self) -> int:
-        """Turn after turn until asked to stop; then the last changes are written."""
+        """Run the main loop until told to stop, then write the remaining changes."""
         child = self.child
         poll = select.poll()
         for fd in (child.stop_fd, child.parent_fd, self.wake_fd):
@@ -377,13 +387,13 @@ class StorageProcess:
         return not self.wakes or self.ring.announce_sleep(READER_STORAGE, self.reader.position)
 
     def poll_timeout(self) -> float:
-        """How long the loop may sleep, seconds."""
+        """Return how many seconds the main loop may sleep."""
         if self.answerer.deliveries.kept:
             return REPEAT_S
         return RETRY_S if self.wakes and not self.stores.is_served else self.idle_s
 
     def tick(self, now: float) -> bool:
-        """Questions, notes, and what is due to be written; whether there may be more at once."""
+        """Serve queries, read changes and do due writes. Return True if more work is waiting."""
         self.answerer.deliveries.repeat(now)
         self.queries.deliver()
         self.provisioning.deliver()
@@ -412,14 +422,15 @@ class StorageProcess:
             self.status_at = now + STATUS_S
             for store in self.stores.stores:
                 if store not in self.stores.active:
-                    store.database.is_well()  # no question has to fail to find out that it is back
+                    # probe it, so that recovery is noticed without a failed query
+                    store.database.is_well()
             self.report()
         more = self.users.tick(int(time.time())) or self.stores.look_on()
         more = self.call_records.tick(now) or more
         return more or len(asked) == QUESTIONS or took == NOTES
 
     def take_notes(self, now: float) -> int:
-        """Read the ring; how many notes there were."""
+        """Queue the new entries of the change ring and return their number."""
         changes = self.reader.take(NOTES, int(now * 1_000))
         self.stores.note(changes)
         if self.reader.overrun:
@@ -431,9 +442,12 @@ class StorageProcess:
         return len(changes)
 
     def write(self, tables: set[int]) -> bool:
-        """Write what is pending; whoever waits for phones is told when all databases have these."""
+        """Flush the given tables. Return True if all active databases have their changes.
+
+        Workers that wait for registrations to be stored are notified.
+        """
         position, has_all = self.reader.position, True
-        for table_id in sorted(tables):  # phones first
+        for table_id in sorted(tables):  # registrations first
             if not self.stores.flush(table_id):
                 has_all = False
             elif table_id == LOCATION:
@@ -444,7 +458,7 @@ class StorageProcess:
         return has_all
 
     def finish(self) -> int:
-        """The server stops: follow the workers to their end, then write what is left."""
+        """Shut down: keep writing until the workers have exited, then flush the rest."""
         deadline = time.monotonic() + LAST_WORDS_S
         slots = self.child.tables.slots
         is_alone = False
@@ -468,10 +482,10 @@ class StorageProcess:
         self.stores.close()
         return 0
 
-    # -- what others want ------------------------------------------------------------------------
+    # -- Queries and commands --------------------------------------------------------------------
 
     def handle(self, asked: list[bytes]) -> None:
-        """The questions of a turn: those for users by one query, the others in their order."""
+        """Dispatch a batch of queries, combining subscriber lookups and keeping others in order."""
         users: list[StorageQuery] = []
         for data in asked:
             self.counters.add(ids.STORAGE_QUESTIONS)
@@ -488,37 +502,37 @@ class StorageProcess:
         self.users.note(len(users), time.monotonic())
 
     def flush_now(self, _question: StorageQuery) -> None:
-        """`ul_flush`."""
+        """Write all pending changes and publish the result (`ul_flush`)."""
         self.write_everything()
-        self.flushes += 1  # whoever waits for it is told now, and not before
+        self.flushes += 1  # the waiting command sees this counter change only after the write
         self.report()
 
     def write_everything(self) -> None:
-        """All that has changed until now, of all tables."""
+        """Write all changes made so far, in all mirrored tables."""
         while self.take_notes(time.monotonic()) == NOTES:
             pass
         has_all = self.write(set(self.schedule))
         self.written = has_all and self.stores.is_whole
 
     def sync(self, question: StorageQuery) -> None:
-        """`ul_sync`: load what somebody else has put into the table, and write what it lacks."""
+        """Load other writers' `location` rows and write the missing ones (`ul_sync`)."""
         self.stores.compare(LOCATION)
         self.flush_now(question)
 
     def sync_dialogs(self, question: StorageQuery) -> None:
-        """`dlg_db_sync`: load what somebody else has put into the table of calls."""
+        """Load the rows that other writers added to the `dialog` table (`dlg_db_sync`)."""
         self.write_everything()
         self.stores.compare(DIALOGS)
         self.flush_now(question)
 
     def restore_dialogs(self, question: StorageQuery) -> None:
-        """`dlg_restore_db`: write all calls that are up, and leave no other row."""
+        """Rewrite all active dialogs and delete all other rows (`dlg_restore_db`)."""
         self.stores.rewrite_dialogs()
         self.stores.choose()
         self.flush_now(question)
 
     def set_database(self, question: StorageQuery) -> None:
-        """`db_set`."""
+        """Allow or forbid a database, optionally retrying it at once (`db_set`)."""
         index, allowed, again = (int(field or 0) for field in question.fields)
         breaker = self.stores.stores[index].database.breaker
         breaker.allowed = bool(allowed)
@@ -528,14 +542,14 @@ class StorageProcess:
         self.report()
 
     def report(self) -> None:
-        """Say how things are, for `db_status`."""
+        """Publish the storage status on its shared page, for `db_status`."""
         self.page.write(
             orjson.dumps(
                 {
                     "mode": self.child.config.storage.mode,
                     "policy": self.stores.policy,
                     "loaded": self.stores.has_loaded(set(self.schedule)),
-                    "lists": True,  # it knows all that workers ask for
+                    "lists": True,  # this version supports all list queries of workers
                     "away": any(group.is_away for group in self.stores.groups),
                     "tables": sorted(self.stores.loaded),
                     "flushes": self.flushes,
@@ -549,7 +563,7 @@ class StorageProcess:
 
 
 def schedule_of(config: Config) -> dict[int, float]:
-    """The tables that are mirrored, each with the seconds between two writes."""
+    """Return the write interval in seconds of each mirrored table, by table id."""
     storage, dialog = config.storage, config.dialog
     schedule = {}
     if storage.mode in MIRRORED:
@@ -561,6 +575,6 @@ def schedule_of(config: Config) -> dict[int, float]:
 
 
 def serve(child: Child) -> int:
-    """The process, until it is asked to stop."""
+    """Run the storage process until it is told to stop, and return the exit status."""
     count_statements(child.tables.slots.counters(child.slot))
     return StorageProcess(child).serve()

@@ -1,4 +1,4 @@
-"""One table of provisioned rows, as a database really has it: read, and written as others say."""
+"""Reads and writes one table of provisioned rows, using the columns it actually has."""
 
 from __future__ import annotations
 
@@ -26,43 +26,44 @@ from proxy.errors import SipherdError
 from proxy.storage.provisioned import KEYS, added, number_of, sum_of
 from proxy.storage.schema import BINDING_URI
 
-PAGE: Final = 1_000  # rows read at a stretch
-IDENTITY: Final = "row "  # before a column's name: the value that it has, not the one it gets
+PAGE: Final = 1_000  # rows read per query
+# prefix of bind parameters that hold a column's current value, not its new one
+IDENTITY: Final = "row "
 
 Values = tuple[Any, ...]
 
 
 class Stored(NamedTuple):
-    """A row, and what its database finds it by."""
+    """A table row: its primary key and its replicated column values."""
 
     identity: Values
     values: Values
 
 
 class SeenPage(NamedTuple):
-    """Rows with neighbouring numbers as they were last seen: most are so still."""
+    """A cached range of rows from the last scan, used to skip unchanged ranges."""
 
-    seen: int  # a hash of everything in them
-    numbers: array[int]  # of their records
+    seen: int  # hash of the rows' contents
+    numbers: array[int]  # record id of each row
     sums: array[int]
 
 
 class Seen(NamedTuple):
-    """What a look has found of records that may have changed."""
+    """The records that a table scan found to have possibly changed."""
 
     numbers: set[int]
-    sums: dict[int, int]  # of those that are there
-    keys: dict[int, list[str]]  # of those whose rows were read anew
+    sums: dict[int, int]  # checksums of the records that exist
+    keys: dict[int, list[str]]  # keys of the records whose rows were re-read
 
     def add(self, page: SeenPage) -> None:
-        """Count the rows of a page."""
+        """Add a page's record ids and row checksums to the scan result."""
         self.numbers.update(page.numbers)
         for number, said in zip(page.numbers, page.sums, strict=True):
             self.sums[number] = added(self.sums.get(number, 0), said)
 
 
 class ProvisionedTable:
-    """Its columns, and which of them say what a row is about."""
+    """A provisioned table, with the columns and record key found by inspecting the database."""
 
     def __init__(self, connection: Connection, name: str) -> None:
         inspector = inspect(connection)
@@ -79,7 +80,7 @@ class ProvisionedTable:
         self.key = list(key)
         self.is_unique = name not in KEYS
         self.identity = identity
-        # A number that each database gives by itself is no part of what a row says.
+        # An auto-increment id differs between databases, so it is not replicated.
         self.columns = [each for each in columns if each in key or each not in identity]
         self._key_at = [self.columns.index(each) for each in self.key]
         self._table: TableClause = table_clause(name, *map(column, columns))
@@ -88,16 +89,21 @@ class ProvisionedTable:
         self._is_one = and_(*(c[each] == bindparam(f"{IDENTITY}{each}") for each in identity))
 
     def key_of(self, values: Sequence[Any]) -> list[str]:
-        """What a row is about."""
+        """Return the record key of a row."""
         return [str(values[at]) for at in self._key_at]
 
     def look(
         self, connection: Connection, former: Mapping[int, SeenPage], doubtful: set[int]
     ) -> tuple[dict[int, SeenPage], Seen]:
-        """All pages, and what may have changed since `former` were seen, or is `doubtful`."""
+        """Scan the table. Return its pages and the records that may have changed.
+
+        `former` holds the pages of the previous scan. The records in `doubtful` are always
+        included.
+        """
         pages: dict[int, SeenPage] = {}
         found = Seen(set(doubtful), {}, {})
-        if connection.dialect.name == "sqlite":  # what is as it was need not be decoded
+        # skip decoding text, since most pages are unchanged
+        if connection.dialect.name == "sqlite":
             driver: Any = connection.connection.driver_connection
             decode, driver.text_factory = driver.text_factory, bytes
             try:
@@ -118,11 +124,12 @@ class ProvisionedTable:
         doubtful = set(found.numbers)
         for place, some in groupby(self._all(connection), self._place_of):
             rows = list(some)
-            # Of their text: -1 and -2 have one hash, and PostgreSQL's arrays and JSON have none.
+            # Hash the repr, because -1 and -2 have the same hash and PostgreSQL arrays and JSON
+            # have none.
             page, seen = former.get(place), hash(repr([*map(tuple, rows)]))
             if page is not None and page.seen == seen:
                 pages[place] = page
-                # Without unique columns some of a record's rows may stand in other pages.
+                # Without a unique key, a record may also have rows in other pages.
                 if self.is_unique and (not doubtful or doubtful.isdisjoint(page.numbers)):
                     continue
             else:
@@ -143,14 +150,14 @@ class ProvisionedTable:
         return SeenPage(seen, array("Q", numbers), array("Q", sums))
 
     def rows(self, connection: Connection) -> Iterator[Stored]:
-        """Every row."""
+        """Iterate over all rows of the table."""
         return map(self._split, self._all(connection))
 
     def _place_of(self, row: Sequence[Any]) -> int:
         return row[0] // PAGE if isinstance(row[0], int) else 0
 
     def _all(self, connection: Connection) -> Iterator[Sequence[Any]]:
-        """Every row in order, some at a time where one column tells them apart."""
+        """Yield all raw rows in primary key order, paged if the key is a single column."""
         first = self._table.c[self.identity[0]]
         if len(self.identity) > 1:
             yield from connection.execute(self._rows.order_by(first)).all()
@@ -169,7 +176,7 @@ class ProvisionedTable:
         return Stored(values[:width], values[width:])
 
     def fetch(self, connection: Connection, keys: Sequence[list[str]]) -> dict[int, list[Stored]]:
-        """The rows of some records, by the records' numbers."""
+        """Return the rows of the records with these keys, by record id."""
         wanted = {number_of(self.name, key) for key in keys}
         first = self._table.c[self.key[0]]
         query = self._rows.where(first.in_(sorted({key[0] for key in keys})))
@@ -180,7 +187,7 @@ class ProvisionedTable:
         return found
 
     def sum_of(self, rows: Sequence[Stored]) -> int:
-        """What a record says; 0: it has no rows."""
+        """Return the checksum of a record's rows, or 0 if it has none."""
         total = 0
         for row in rows:
             total = added(total, sum_of(self.columns, row.values))
@@ -192,7 +199,7 @@ class ProvisionedTable:
         columns: Sequence[str],
         records: Sequence[tuple[Sequence[Stored], Sequence[Sequence[Any]]]],
     ) -> None:
-        """Make others' rows of those that are here, without the columns that this table lacks."""
+        """Replace local rows with a peer's rows, ignoring columns that this table lacks."""
         shared = [(at, name) for at, name in enumerate(columns) if name in self.columns]
         old: list[dict[str, Any]] = []
         changed: list[dict[str, Any]] = []
@@ -209,7 +216,7 @@ class ProvisionedTable:
             changed += [name | row for name, row in zip(names, told, strict=False)]
             old += names[len(told) :]
             new += told[len(names) :]
-        if old:  # first, so that a name is free again
+        if old:  # delete first, to free unique values
             connection.execute(delete_from(self._table).where(self._is_one), old)
         if changed:
             connection.execute(update(self._table).where(self._is_one), changed)
@@ -218,7 +225,7 @@ class ProvisionedTable:
 
 
 def as_spelled(name: str) -> str:
-    """A column as the other nodes call it, whatever letters this database makes of it."""
+    """Return a column name as all nodes spell it, undoing PostgreSQL's case folding."""
     return BINDING_URI if name == BINDING_URI.lower() else name
 
 

@@ -1,7 +1,8 @@
-"""Keeps provisioned rows equal with the databases of other nodes.
+"""Replicates provisioned rows between the databases of cluster nodes.
 
-A thread looks for what was written, and talks to those of other nodes by way of the clusterer. The
-loop of the storage process hands messages on, and has read anew what depends on the rows.
+A thread scans for local changes and exchanges messages with its peers through the clusterer. The
+storage process's main loop forwards these messages and reloads whatever depends on the changed
+rows.
 """
 
 from __future__ import annotations
@@ -59,19 +60,19 @@ from workers.storage.row_writer import kind_of, parts
 from workers.system.clocks import wall_ms
 from workers.system.wakeups import add_to
 
-LOOK_S: Final = 1.0  # between two looks at the tables, or
-SHARE: Final = 4  # times as long as the last one took
+LOOK_S: Final = 1.0  # minimum interval between table scans
+SHARE: Final = 4  # the interval is at least this multiple of the last scan's duration
 TELL_S: Final = 2.0
-PATIENCE_S: Final = 3.0  # for an answer
-FUTILE_S: Final = 60.0  # before a node is asked again that had nothing new
+PATIENCE_S: Final = 3.0  # time allowed for a sync response
+FUTILE_S: Final = 60.0  # delay before querying a peer again that had nothing new
 RETRY_S: Final = 5.0
-WAITING: Final = 64  # messages; more are dropped, and asked for again
+WAITING: Final = 64  # further messages are dropped and requested again later
 EVERYBODY: Final = 0
 
-REMEMBERED_MS: Final = 90 * 86_400_000  # a removal, for nodes that are away meanwhile
-SETTLED_MS: Final = 60_000  # so long a table must stay as empty as it suddenly is
+REMEMBERED_MS: Final = 90 * 86_400_000  # how long a deletion is remembered for nodes that are down
+SETTLED_MS: Final = 60_000  # a mass deletion is replicated only after it has lasted this long
 RECORDS_AT_ONCE: Final = 128
-LONGEST_BYTES: Final = 131_072  # of one record: its message has to pass between processes
+LONGEST_BYTES: Final = 131_072  # per record, because its message must pass between processes
 UNHEARD_OF: Final = KnownRecord(0, 0, 0)
 
 _WRITTEN: Final = text(
@@ -86,10 +87,11 @@ _note = _notes.c
 
 
 class ProvisionedRows:
-    """What this node knows, and the database where it stands.
+    """The replication state of this node's provisioned rows, and the database that holds them.
 
-    What is known of each record stands in a table beside them, written in the same transaction. So
-    it is as old as the rows when a database is restored, and whoever was killed goes on from there.
+    Each record's version and checksums are stored in a side table, in the same transaction as its
+    rows. A restored backup therefore has matching state, and a killed process resumes where it
+    stopped.
     """
 
     def __init__(self, url: str, node: int, tables: Sequence[str], log: Log) -> None:
@@ -98,18 +100,19 @@ class ProvisionedRows:
         self.node, self.log = node, log
         self.known = KnownRecords(tables)
         self.tables: dict[str, ProvisionedTable] = {}
-        self._is_first: set[str] = set()  # tables that nobody has looked at before
+        self._is_first: set[str] = set()  # tables that have never been scanned
         self._emptied_at: dict[str, int] = {}
         self._refused: set[tuple[str, int]] = set()
-        self._pages: dict[str, dict[int, SeenPage]] = {}  # as they were at the last look
-        self._doubtful: dict[str, set[int]] = {}  # records that may be others in the same pages
-        self._traces: Any = None  # by which a database shows that somebody has written
-        self._changes: Changes = {}  # that readers have yet to hear of, also after a failure
+        self._pages: dict[str, dict[int, SeenPage]] = {}  # from the last scan
+        # records to recheck even if their pages are unchanged
+        self._doubtful: dict[str, set[int]] = {}
+        self._traces: Any = None  # database-specific value that changes on every write
+        self._changes: Changes = {}  # changes not yet reported; kept across failures
 
-    # -- what is known -----------------------------------------------------------------------------
+    # -- Replication state -------------------------------------------------------------------------
 
     def load(self, now_ms: int) -> None:
-        """Read what was known when this node ran last."""
+        """Load the stored replication state from the database."""
         self.writing.transaction(lambda found: _make_notes(found, now_ms))
         after: int | None = -1
         while after is not None:
@@ -128,7 +131,7 @@ class ProvisionedRows:
     def _keep(
         self, connection: Connection, notes: Sequence[tuple[str, list[str], KnownRecord]]
     ) -> None:
-        """Write down what is known of some records from now on."""
+        """Store the new version and checksums of the given records."""
         rows = [
             {
                 "id": number_of(table, key),
@@ -140,22 +143,25 @@ class ProvisionedRows:
         ]
         connection.execute(keep_notes(kind_of(connection.dialect)), rows)
 
-    # -- what was written here ---------------------------------------------------------------------
+    # -- Local changes -----------------------------------------------------------------------------
 
     def look(self, now_ms: int) -> dict[str, Keys]:
-        """Find out what has been written since the last look; the keys of it, by table."""
+        """Scan for local writes since the last scan. Return the changed keys by table."""
         if not self.reading.transaction(self._is_touched) and not self._emptied_at:
             return {}
-        traces, self._traces = self._traces, None  # if this fails, everything is looked at again
+        # if this scan fails, the next one runs unconditionally
+        traces, self._traces = self._traces, None
         for name in self.known.tables:
             try:
                 self._look_at(name, now_ms)
             except (BadStatement, SipherdError) as error:
-                self.tables.pop(name, None)  # or each answer would fail at it
+                # otherwise every sync response would fail on this table
+                self.tables.pop(name, None)
                 self._refuse(name, 0, error)
             else:
                 self._refused.discard((name, 0))
-        if not self._changes:  # else they may be later than the traces, and be undone without any
+        # changes may be newer than the token, and undoing them would then go unnoticed
+        if not self._changes:
             self._traces = traces
         return self._pop_changes()
 
@@ -164,7 +170,7 @@ class ProvisionedRows:
         return changes
 
     def _is_touched(self, connection: Connection) -> bool:
-        """Whether anything may have changed: asked each second, so it must cost little."""
+        """Return True if any table may have changed. This runs every second and must be cheap."""
         traces = _traces(connection, list(self.known.tables))
         is_touched = bool(traces != self._traces)
         self._traces = traces
@@ -188,10 +194,10 @@ class ProvisionedRows:
             keys = self._learn(name, some, seen, now_ms)
             self._changes.setdefault(name, []).extend(keys)
         self._is_first.discard(name)
-        self._pages[name] = pages  # only now: whatever failed is looked at again
+        self._pages[name] = pages  # stored last, so that a failed scan is repeated
 
     def _is_doubtful(self, name: str, gone: int, left: int, now_ms: int) -> bool:
-        """Whether so much has just gone that the table may be about to be filled anew."""
+        """Return True while a mass deletion is held back because a re-import may follow."""
         if not is_sudden(gone, left):
             self._emptied_at.pop(name, None)
             return False
@@ -203,9 +209,10 @@ class ProvisionedRows:
         return False
 
     def _learn(self, table: str, numbers: Sequence[int], seen: Seen, now_ms: int) -> Keys:
-        """Records that are not as they were known; their keys, empty where none is left.
+        """Update the state of changed records and return their keys ([] if no key is known).
 
-        One that agrees with its note was not written here: the database has gone back in time.
+        A record that matches its stored state was not written locally: the database was restored
+        from a backup.
         """
         query = select(_note.id, _note.row_key, _note.version, _note.told, _note.here)
         notes = {
@@ -230,7 +237,7 @@ class ProvisionedRows:
         return keys
 
     def _note(self, table: str, found: Sequence[tuple[list[str], int, int]], now_ms: int) -> None:
-        """Some records are others than they were: this node is the first to know."""
+        """Assign new versions to records that were changed locally, and store them."""
         states = self.known.tables[table]
         notes = []
         for key, number, here in found:
@@ -243,13 +250,14 @@ class ProvisionedRows:
         for (_, number, _), (_, _, state) in zip(found, notes, strict=True):
             self.known.put(table, number, state)
 
-    # -- what others ask, and what they say --------------------------------------------------------
+    # -- Synchronization with peers ----------------------------------------------------------------
 
     def answer(self, first: int, theirs: Sequence[int]) -> Answer:
-        """The records of buckets where another node has something else, as many as fit."""
+        """Build a sync response with as many records of the differing buckets as fit."""
         records: list[Record] = []
         size = 0
-        full = 1 + sum(map(len, self.known.tables.values())) // BUCKETS  # of an average bucket
+        # records in an average bucket
+        full = 1 + sum(map(len, self.known.tables.values())) // BUCKETS
         at_once = min(max(RECORDS_AT_ONCE // full, 1), RECORDS_AT_ONCE // 2)
         for some in parts(list(self.known.differing(theirs, first)), at_once):
             found = self.reading.transaction(partial(self._records, buckets=some))
@@ -270,7 +278,7 @@ class ProvisionedRows:
         return Answer(columns, records, following)
 
     def _records(self, connection: Connection, buckets: Sequence[int]) -> dict[int, list[Record]]:
-        """What is known of some buckets' records, unless somebody has just changed their rows."""
+        """Return the records of some buckets, skipping those changed since the last scan."""
         inside = or_(*(_note.id.between(*bounds_of(bucket)) for bucket in buckets))
         query = select(_note.table_name, _note.row_key).where(inside)
         keys: dict[str, Keys] = defaultdict(list)
@@ -292,7 +300,7 @@ class ProvisionedRows:
         return found
 
     def take(self, answer: Answer) -> dict[str, Keys]:
-        """Write what another node has later than this one; the keys of it, by table."""
+        """Write the records that are newer on a peer. Return the changed keys by table."""
         wanted: dict[str, list[Record]] = defaultdict(list)
         for record in answer.records:
             number = number_of(record.table, record.key)
@@ -306,7 +314,7 @@ class ProvisionedRows:
         return self._pop_changes()
 
     def _take(self, table: ProvisionedTable, columns: list[str], some: Sequence[Record]) -> None:
-        """Write records together or, where the database refuses one of them, one by one."""
+        """Write a peer's records in one transaction, or one by one if that is rejected."""
         try:
             states = self.writing.transaction(
                 lambda connection: self._write(connection, table, columns, some)
@@ -322,7 +330,8 @@ class ProvisionedRows:
             number = number_of(table.name, key)
             self.known.put(table.name, number, state)
             self._changes.setdefault(table.name, []).append(key)
-            # Who undoes this before the next look leaves pages and checksums as they were.
+            # If this write is undone before the next scan, pages and checksums would look
+            # unchanged.
             self._doubtful.setdefault(table.name, set()).add(number)
             self._traces = None
 
@@ -340,11 +349,12 @@ class ProvisionedRows:
         for record in records:
             number = number_of(table.name, record.key)
             rows, state = here.get(number, []), self.known.tables[table.name].get(number)
-            if table.sum_of(rows) == (state.here if state else 0):  # else somebody has just written
+            # otherwise it was just changed locally
+            if table.sum_of(rows) == (state.here if state else 0):
                 pairs.append((rows, record.rows))
                 taken.append(record)
         table.write(connection, columns, pairs)
-        # What the database has made of it: it may cut a text off, or have triggers.
+        # Read the rows back, because the database may truncate text or run triggers.
         stored = table.fetch(connection, keys)
         notes = []
         for record in taken:
@@ -357,13 +367,13 @@ class ProvisionedRows:
         return notes
 
     def _refuse(self, table: str, number: int, reason: object) -> None:
-        """Say once what cannot be shared."""
+        """Log a table or record that cannot be replicated, once only."""
         if (table, number) not in self._refused:
             self._refused.add((table, number))
             self.log.error("row not shared", table=table, reason=reason)
 
     def close(self) -> None:
-        """Let go of the connections."""
+        """Close the database connections."""
         self.reading.close()
         self.writing.close()
 
@@ -376,13 +386,13 @@ def _look(
 
 
 def _traces(connection: Connection, tables: list[str]) -> Any:
-    """What is another one after each write."""
+    """Return a value that changes whenever one of the tables is written to."""
     if connection.dialect.name == "sqlite":
-        # The number says something on the connection alone that gave it.
+        # data_version is comparable only within one connection.
         driver = connection.connection.driver_connection
         return driver, connection.exec_driver_sql("PRAGMA data_version").scalar()
     if getattr(connection.dialect, "is_mariadb", False):
-        # In whole seconds: of the last ones there may be more to come.
+        # update_time has one-second resolution, so a recent value may hide further writes.
         rows = connection.execute(_WRITTEN, {"tables": tables}).all()
         return rows if not any(row.is_new for row in rows) else time.monotonic()
     if kind_of(connection.dialect) == "postgresql":
@@ -398,7 +408,7 @@ def _traces(connection: Connection, tables: list[str]) -> Any:
 
 
 def _make_notes(connection: Connection, now_ms: int) -> None:
-    """Make the table of notes where it is missing, and forget old removals."""
+    """Create the replication state table if it is missing, and purge old deletions."""
     if not inspect(connection).has_table(_notes.name):
         _notes.create(connection)
     forgotten = max(now_ms - REMEMBERED_MS, 0) << NODE_BITS
@@ -406,7 +416,7 @@ def _make_notes(connection: Connection, now_ms: int) -> None:
 
 
 class Provisioning:
-    """The thread, and what passes between it and the process's loop."""
+    """Connects the row replication thread to the storage process's main loop."""
 
     def __init__(self, child: Child, readers: RowReaders, wake_fd: int) -> None:
         config = child.config
@@ -419,7 +429,7 @@ class Provisioning:
             threading.Thread(target=thread.work, daemon=True).start()
 
     def hear(self, question: StorageQuery) -> None:
-        """Another node says something: its number stands in the question's."""
+        """Queue a peer's message for the thread. The query id holds the peer's node id."""
         if self._heard.qsize() < WAITING:
             self._heard.put((question.number, question.fields[0] or b""))
 
@@ -428,7 +438,7 @@ class Provisioning:
         add_to(self._wake_fd)
 
     def deliver(self) -> None:
-        """Send what the thread has to say, and let readers know what has changed."""
+        """Send the thread's outgoing messages and report changed rows to their consumers."""
         while not self._done.empty():
             done = self._done.get()
             if isinstance(done, dict):
@@ -440,7 +450,7 @@ class Provisioning:
 
 
 class RowThread:
-    """Looks, asks and answers, one after the other."""
+    """The thread that scans for local row changes and synchronizes them with peers."""
 
     def __init__(
         self,
@@ -457,13 +467,14 @@ class RowThread:
         self._mark = mark_of(tables)
         self._look_at = self._tell_at = 0.0
         self._asked: dict[int, float] = {}
-        # By node: both roots when it had nothing more for us, and until when it is not asked.
+        # By node: both root hashes when the peer had nothing new, and the time until which it is
+        # not queried.
         self._futile: dict[int, tuple[int, int, float]] = {}
         self._roots: dict[int, int] = {}
         self._strangers: set[int] = set()
 
     def work(self) -> None:
-        """For as long as the process lives."""
+        """Run the replication loop for the lifetime of the process."""
         is_loaded = False
         while True:
             try:
@@ -478,7 +489,7 @@ class RowThread:
                 self._rest(FUTILE_S)
 
     def _rest(self, seconds: float) -> None:
-        """Leave the database in peace; who asks meanwhile asks again."""
+        """Pause without using the database, discarding messages, which peers will resend."""
         until = time.monotonic() + seconds
         while (left := until - time.monotonic()) > 0:
             with suppress(queue.Empty):
@@ -520,7 +531,7 @@ class RowThread:
             self._take(node, said)
 
     def _compare(self, node: int) -> None:
-        """Ask a node that holds something else, unless it had nothing for us just now."""
+        """Start a sync if a peer's root hash differs, unless it recently had nothing new."""
         now, roots = time.monotonic(), (self._roots[node], self._rows.known.root)
         if roots[0] == roots[1] or now < self._asked.get(node, 0.0) + PATIENCE_S:
             return
@@ -534,13 +545,13 @@ class RowThread:
 
     def _take(self, node: int, answer: Answer) -> None:
         self._asked.pop(node, None)
-        if answer.following:  # the other one looks for more meanwhile
+        if answer.following:  # the peer prepares the next batch meanwhile
             self._ask(node, answer.following)
         if changes := self._rows.take(answer):
             self._say("rows of another node", changes, node=node)
         if answer.following:
             return
-        # What differs still is for the other one to take, or refused here.
+        # Any remaining difference is for the peer to fetch, or was rejected here.
         until = time.monotonic() + FUTILE_S
         self._futile[node] = (self._roots.get(node, 0), self._rows.known.root, until)
         if changes:

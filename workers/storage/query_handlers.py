@@ -1,4 +1,4 @@
-"""What the storage process answers: one row for each kind of question that is a query."""
+"""The built-in SQL queries that the storage process runs for workers, by query type."""
 
 from __future__ import annotations
 
@@ -23,14 +23,14 @@ from workers.storage.database import BadSchema, BadStatement, UnknownLetters
 from workers.storage.database_set import DatabaseSet
 
 ROWS_OF_A_PART: Final = 200
-USER_FIELDS: Final = 2  # name and domain
+USER_FIELDS: Final = 2  # username and domain
 
 _subscriber, _uri, _aliases = schema.subscriber.c, schema.uri.c, schema.dbaliases.c
 _address = schema.address.c
 
 
 def _of_user(username: Any, domain: Any, fields: Fields) -> list[Any]:
-    """Conditions for a user; a domain that is NULL stands for any."""
+    """Return SQL conditions that match a user. A NULL domain matches any domain."""
     conditions = [username == _text(fields[0])]
     if fields[1] is not None:
         conditions.append(is_domain(domain, _text(fields[1])))
@@ -38,7 +38,7 @@ def _of_user(username: Any, domain: Any, fields: Fields) -> list[Any]:
 
 
 class Alike(FunctionElement[bool]):
-    """LIKE without regard to small and large letters."""
+    """A case-insensitive SQL LIKE."""
 
     inherit_cache = True
     type = Boolean()
@@ -56,9 +56,9 @@ def _ilike(element: Alike, compiler: SQLCompiler, **more: Any) -> str:
 
 
 def is_domain(column: ColumnElement[str], name: str) -> ColumnElement[bool]:
-    """Whether a column names a domain, in whatever letters, with or without its last dot.
+    """Return an SQL condition that matches a domain, ignoring case and a trailing dot.
 
-    LIKE compares so, and unlike a function of the column it lets MySQL use its index.
+    It uses LIKE, because applying a function to the column would keep MySQL from using its index.
     """
     exact = re.sub(r"([%_/])", r"/\1", name)
     return or_(Alike(column, exact), Alike(column, exact + "."))
@@ -68,7 +68,7 @@ def _text(field: bytes | None) -> str:
     return (field or b"").decode("utf-8", "replace")
 
 
-# Whatever columns there are: older tables lack some of these, and newer ones the last.
+# Selected with *, because older tables lack some of these columns and newer ones lack the last.
 COLUMNS: Final = ("username", "domain", "password", "ha1", "ha1_sha256", "ha1_sha512t256", "ha1b")
 CREDENTIALS: Final[Select[Any]] = select(literal_column("*")).select_from(schema.subscriber)
 DOMAIN_COLUMNS: Final = ("domain", "attrs", "accept_subdomain")
@@ -79,7 +79,7 @@ def _subscribers(fields: Fields) -> Executable:
 
 
 def _subscribers_among(names: Sequence[str], domain: bytes | None) -> Executable:
-    """Several users of one domain; a domain that is NULL stands for any."""
+    """Build a query for several subscribers of one domain. None matches any domain."""
     chosen = CREDENTIALS.where(_subscriber.username.in_(names))
     return chosen if domain is None else chosen.where(is_domain(_subscriber.domain, _text(domain)))
 
@@ -105,7 +105,7 @@ def _hashes(_fields: Fields) -> Executable:
 
 
 def domains(_fields: Fields) -> Executable:
-    """Whatever columns `domain` has: OpenSIPS 3.5 had two."""
+    """Build a query for all columns of `domain`, because OpenSIPS 3.5 has fewer."""
     return select(literal_column("*")).select_from(schema.domain)
 
 
@@ -130,7 +130,7 @@ def _nodes(_fields: Fields) -> Executable:
 
 
 QUERIES: Final[dict[int, tuple[int, Callable[[Fields], Executable]]]] = {
-    # kind: how many fields it needs at least, its query
+    # query type: (minimum number of fields, statement builder)
     Kind.SUBSCRIBER: (USER_FIELDS, _subscribers),
     Kind.URIS: (USER_FIELDS, _uris),
     Kind.ALIASES: (0, _alias_rows),
@@ -141,20 +141,20 @@ QUERIES: Final[dict[int, tuple[int, Callable[[Fields], Executable]]]] = {
     Kind.HASHES: (0, _hashes),
 }
 
-MAY_LACK: Final = {Kind.DIALPLAN, Kind.HASHES}  # whose tables or columns no database need have
+MAY_LACK: Final = {Kind.DIALPLAN, Kind.HASHES}  # queries whose tables or columns are optional
 
 
 class QueryHandler:
-    """Asks the databases what workers want to know, and sends them what it is told."""
+    """Runs the workers' built-in queries on the databases and sends back the results."""
 
     def __init__(self, child: Child, stores: DatabaseSet) -> None:
         self.child = child
         self.stores = stores
         self.deliveries = Deliveries(child)
-        self.told: dict[int, str] = {}  # of each kind that is refused, why
+        self.told: dict[int, str] = {}  # last logged error, by query type
 
     def answer(self, question: StorageQuery) -> None:
-        """Answer one question that is a query."""
+        """Run one built-in query and send its result to the worker."""
         needs, query = QUERIES[question.kind]
         if 0 < len(question.fields) < max(needs, 2) or len(question.fields) < needs:
             self.send(question, Status.FAILED, [])
@@ -163,7 +163,7 @@ class QueryHandler:
             rows = self.stores.fetch(query(question.fields))
         except Unavailable:
             self.send(question, Status.UNAVAILABLE, [])
-        except UnknownLetters:  # anybody can ask for a mushroom: there is none
+        except UnknownLetters:  # no row can contain these characters, such as an emoji
             self.send(question, Status.ANSWERED, [])
         except BadStatement as error:
             if question.kind in MAY_LACK and isinstance(error, BadSchema):
@@ -178,7 +178,7 @@ class QueryHandler:
             self.send(question, Status.ANSWERED, [fields_of(row) for row in rows])
 
     def answer_together(self, questions: Sequence[StorageQuery]) -> None:
-        """Answer questions for users by one query for each domain: telephones come in crowds."""
+        """Serve subscriber lookups with one SQL query per domain, as they come in bursts."""
         by_domain: dict[bytes | None, list[StorageQuery]] = defaultdict(list)
         for question in questions:
             by_domain[question.fields[1]].append(question)
@@ -188,7 +188,7 @@ class QueryHandler:
                     self.answer(question)
 
     def _answer_domain(self, domain: bytes | None, questions: list[StorageQuery]) -> bool:
-        """Each user's rows to who asked for it; False if it has to be done one by one."""
+        """Serve one domain's subscriber lookups together. Return False if that query fails."""
         names = sorted({_text(question.fields[0]) for question in questions})
         try:
             rows = self.stores.fetch(_subscribers_among(names, domain))
@@ -198,27 +198,25 @@ class QueryHandler:
         for row in rows:
             fields = fields_of(row)
             found[fields[0]].append(fields)
-        for (
-            question
-        ) in questions:  # a name in other letters is another user, see StorageQuery.encode
+        for question in questions:  # usernames are case-sensitive, see StorageQuery.encode
             self.send(question, Status.ANSWERED, found.get(question.fields[0], []))
         return True
 
     def send(self, question: StorageQuery, status: int, rows: list[Fields]) -> None:
-        """Send an answer, in parts when it is long."""
+        """Send a query result to the worker, split into parts if it is long."""
         for part in parts(question.number, status, rows):
             self.deliveries.send(question.asker, InternalMessage.ANSWER, part)
 
 
 def parts(number: int, status: int, rows: list[Fields]) -> Iterator[bytes]:
-    """The messages of an answer."""
+    """Yield the encoded messages of a query result."""
     for start in range(0, max(len(rows), 1), ROWS_OF_A_PART):
         some = rows[start : start + ROWS_OF_A_PART]
         yield encode_part(Part(number, status, start + ROWS_OF_A_PART < len(rows), some))
 
 
 def fields_of(row: Any) -> Fields:
-    """A row; of a whole one the columns that are wanted of it."""
+    """Convert a row to message fields, picking the expected columns from a SELECT *."""
     columns = row._mapping
     for sign, wanted in (("ha1", COLUMNS), ("dpid", DIALPLAN), ("attrs", DOMAIN_COLUMNS)):
         if sign in columns:

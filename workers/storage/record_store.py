@@ -1,8 +1,8 @@
-"""What a key-value store does for registrations: a document for each AoR, and who wrote last.
+"""The interface of a key-value store for registrations: AoR documents and a change feed.
 
-A product is one file with one subclass of RecordStore, see redis_store.py, and a line in
-proxy/storage/backends.py. Its methods raise `errors` when the store cannot be asked; what follows
-from that is decided here, for all products.
+A backend is one module with one `RecordStore` subclass (see redis_store.py) and an entry in
+`KEY_VALUE`. Its methods raise one of `errors` when the store is unavailable. The error handling is
+here, shared by all backends.
 """
 
 from __future__ import annotations
@@ -24,13 +24,14 @@ from workers.storage.database import SLOW_S, shown
 from workers.storage.documents import Document
 
 CONNECT_S: Final = 2
-LONGEST_CALL_S: Final = 4  # below [workers] hang_seconds, so that a silent server costs no process
+# below [workers] hang_seconds, so a hung store does not get the process killed
+LONGEST_CALL_S: Final = 4
 
 Result = TypeVar("Result")
 
 
 class Replacement(NamedTuple):
-    """A document that takes the place of the one with the version `before` (b"": of none)."""
+    """A conditional write that replaces the document with version `before` (b"" if none)."""
 
     aor: bytes
     before: bytes
@@ -38,9 +39,9 @@ class Replacement(NamedTuple):
 
 
 class News(NamedTuple):
-    """Who has been written to since the last time, with the versions, and the place up to there.
+    """A batch from a store's change feed: the version of each written AoR, and the new position.
 
-    `has_all` is False when the store has forgotten some of it.
+    `has_all` is False if the store has already discarded some of the changes.
     """
 
     versions: dict[bytes, bytes]
@@ -49,7 +50,10 @@ class News(NamedTuple):
 
 
 class RecordStore(Reachable, ABC):
-    """One server, or one that stands for many. `lives` rises when it may have lost something."""
+    """Base class for a key-value server, or a proxy for several, that holds registrations.
+
+    `lives` increases whenever the server may have lost data.
+    """
 
     errors: tuple[type[Exception], ...]
 
@@ -57,59 +61,65 @@ class RecordStore(Reachable, ABC):
         super().__init__(shown(make_url(url)), log)
         self.url = url
         self.lives = 0
-        self.counters: Counters | None = None  # of the process that asks
+        self.counters: Counters | None = None  # the calling process's statistics
         self._life = ""
         self._is_connected = False
 
-    # -- what a product does ---------------------------------------------------------------------
+    # -- Implemented by each backend -------------------------------------------------------------
 
     @abstractmethod
     def connect(self) -> str:
-        """Make the one connection; which life of which server it leads to.
+        """Open the connection and return an id that changes when the server restarts.
 
-        Raises one of `errors` for a server that takes no changes, such as a replica.
+        Raise one of `errors` if the server does not accept writes, such as a replica.
         """
 
     @abstractmethod
     def disconnect(self) -> None:
-        """Close the connection, in whatever state it is."""
+        """Close the connection, whatever its state."""
 
     @abstractmethod
     def replace(self, changes: Sequence[Replacement]) -> dict[bytes, bytes]:
-        """Write each document unless another version is there; those that are, b"" for none."""
+        """Write each document if the stored version is the expected one (compare-and-set).
+
+        Return the stored documents of the AoRs that conflicted, with b"" for a missing one.
+        """
 
     @abstractmethod
     def read(self, aors: Sequence[bytes]) -> list[bytes]:
-        """The document of each AoR, b"" for none."""
+        """Return the document of each AoR, or b"" if it has none."""
 
     @abstractmethod
     def scan(self, cursor: str) -> tuple[list[bytes], str]:
-        """Some AoRs, each at least once in a whole turn; it begins and ends with the cursor ""."""
+        """Return the next batch of AoRs and the next cursor. A scan starts and ends with "".
+
+        A full scan returns every AoR at least once.
+        """
 
     @abstractmethod
     def place(self) -> str:
-        """Where news begin now."""
+        """Return the current end position of the change feed."""
 
     @abstractmethod
     def written_at(self) -> int:
-        """When somebody wrote last, by the store's clock; 0 for never."""
+        """Return the time of the last write by the store's clock, or 0 if there was none."""
 
     @abstractmethod
     def news(self, place: str) -> News:
-        """What has been written since."""
+        """Return the next batch of the change feed after a position."""
 
     @classmethod
     @abstractmethod
     def faults(cls, url: str) -> list[str]:
-        """Sentences about what makes a server unfit to keep registrations."""
+        """Return a message for each server setting that is unsafe for registrations."""
 
-    # -- what all have in common -----------------------------------------------------------------
+    # -- Shared by all backends ------------------------------------------------------------------
 
     def ask(self, work: Callable[..., Result], *values: Any) -> Result:
-        """Do one of the above; Unavailable when that cannot be.
+        """Call a backend method, connecting if needed. Raise Unavailable on failure.
 
-        It is done again on a new connection if ours was closed while nobody used it: whatever it
-        writes is written once, for the version has changed then.
+        The call is retried on a new connection if the old one was closed while idle. A write cannot
+        be applied twice, because its first attempt changes the version.
         """
         if not self.is_well():
             raise Unavailable(self.last_error)
@@ -143,18 +153,18 @@ class RecordStore(Reachable, ABC):
             self.lives += 1
 
     def went_away(self, changing: bool = False) -> None:
-        """As said; others may have been put in its place meanwhile."""
+        """Record a failure and forget the server's id, since another may take its place."""
         super().went_away(changing)
         self._life = ""
 
     def drop_connection(self) -> None:
-        """Close it."""
+        """Close the connection. The next call opens a new one."""
         self._is_connected = False
         self.disconnect()
 
 
 def kind_of_store(url: str) -> type[RecordStore] | None:
-    """What speaks to the key-value store that a URL leads to; None for SQL."""
+    """Return the `RecordStore` class for a key-value URL, or None for an SQL URL."""
     product = product_of(url)
     if product is None:
         return None
@@ -163,5 +173,5 @@ def kind_of_store(url: str) -> type[RecordStore] | None:
 
 
 def sentence(error: Exception) -> str:
-    """An error for the log: the store's own words, on one line."""
+    """Return a store's error message as a single line for the log."""
     return (str(error) or type(error).__name__).replace("\n", " ").rstrip(".")[:300]

@@ -1,9 +1,10 @@
-"""Registrations in Redis, or in what speaks as Redis does (Valkey, KeyDB).
+"""Stores registrations in Redis or a compatible server (Valkey, KeyDB).
 
-    sipherd:location:alice@example.com    the document of an AoR; it ends when its contacts do
-    sipherd:changes                       a stream: who was written to, for the other nodes
+`sipherd:location:alice@example.com` holds an AoR's document and expires with its contacts.
 
-One script writes, so that nobody comes between the look at a version and the new document.
+`sipherd:changes` is a stream of the AoRs that were written, for the other nodes.
+
+All writes go through one Lua script, which makes the version check and the write atomic.
 """
 
 from __future__ import annotations
@@ -28,14 +29,14 @@ from workers.storage.record_store import (
 
 PREFIX: Final = b"sipherd:location:"
 CHANGES: Final = "sipherd:changes"
-REMEMBERED: Final = 100_000  # changes; who has missed more of them reads everything
-AT_ONCE: Final = 1_000  # news read, or keys looked through
+REMEMBERED: Final = 100_000  # a node that misses more changes than this re-reads everything
+AT_ONCE: Final = 1_000  # stream entries or keys per request
 BEGINNING: Final = "0-0"
 NOEVICTION: Final = "noeviction"
 
-# KEYS: the stream, then a key for each change. ARGV: how many changes are remembered, then for each
-# the AoR, the version it replaces, the new one, when it ends (0: never), and the document.
-# Answers the number of each change that met another version, followed by what is there.
+# KEYS: the stream, then one key per change. ARGV: the maximum stream length, then for each change
+# the AoR, the expected version, the new version, the expiry time (0: never) and the document.
+# Returns the index of each change that found another version, followed by the stored document.
 REPLACE: Final = f"""
 local others = {{}}
 for i = 2, #KEYS do
@@ -56,7 +57,7 @@ return others
 
 
 class Store(RecordStore):
-    """One Redis server."""
+    """The `RecordStore` backend for one Redis server."""
 
     errors = (redis.RedisError, OSError)
 
@@ -66,19 +67,19 @@ class Store(RecordStore):
         self._replace: Any = None
 
     def connect(self) -> str:
-        """Connect; the server's run_id, and of which server's data it was made."""
+        """Connect to the server and return its run_id."""
         self._client = open_client(self.url)
         self._replace = self._client.register_script(REPLACE)
         return life_of(self._client)
 
     def disconnect(self) -> None:
-        """Close the connection."""
+        """Close the Redis client."""
         client, self._client = self._client, None
         if client is not None:
             client.close()
 
     def knock(self) -> str:
-        """Whether it takes changes."""
+        """Test that the server is reachable and a master. Return the error, or "" on success."""
         try:
             with open_client(self.url) as client:
                 life_of(client)
@@ -87,7 +88,7 @@ class Store(RecordStore):
         return ""
 
     def replace(self, changes: Sequence[Replacement]) -> dict[bytes, bytes]:
-        """One call of the script."""
+        """Run the compare-and-set script once for all changes, and return the conflicts."""
         keys: list[Any] = [CHANGES]
         values: list[Any] = [REMEMBERED]
         for aor, before, (version, text, ends_at) in changes:
@@ -97,25 +98,29 @@ class Store(RecordStore):
         return {changes[at].aor: text for at, text in zip(found[::2], found[1::2], strict=True)}
 
     def read(self, aors: Sequence[bytes]) -> list[bytes]:
-        """What stands there; a key of another type is none."""
+        """Return each AoR's document, or b"" if its key is missing or not a string."""
         return [each or b"" for each in self._client.mget([PREFIX + aor for aor in aors])]
 
     def scan(self, cursor: str) -> tuple[list[bytes], str]:
-        """The next keys."""
+        """Return the next batch of AoRs and the next cursor, using SCAN."""
         after, keys = self._client.scan(int(cursor or 0), match=PREFIX + b"*", count=AT_ONCE)
         return [key.removeprefix(PREFIX) for key in keys], str(after) if int(after) else ""
 
     def place(self) -> str:
-        """The last entry of the stream."""
+        """Return the id of the last entry in the change stream."""
         last = self._client.xrevrange(CHANGES, count=1)
         return last[0][0].decode() if last else BEGINNING
 
     def written_at(self) -> int:
-        """The time in the number of that entry."""
+        """Return the timestamp in the id of the last stream entry, in milliseconds."""
         return int(self.place().partition("-")[0])
 
     def news(self, place: str) -> News:
-        """The entries behind a place. Where that is no more, others may have gone with it."""
+        """Return the stream entries after a position.
+
+        If the entry at that position has been trimmed, later ones may be lost too, so the batch is
+        incomplete.
+        """
         found = self._client.xrange(CHANGES, min=place, count=AT_ONCE + 1)
         has_all = place == BEGINNING or bool(found and found[0][0].decode() == place)
         versions: dict[bytes, bytes] = {}
@@ -126,18 +131,18 @@ class Store(RecordStore):
 
     @classmethod
     def faults(cls, url: str) -> list[str]:
-        """What would lose registrations."""
+        """Return a message for each Redis setting that could lose registrations."""
         with open_client(url) as client:
             life_of(client)
             return faults_in(client.info("everything"))
 
 
 def open_client(url: str) -> Any:
-    """One connection, that is never made anew behind our back."""
+    """Create a single-connection Redis client that never retries by itself."""
     return redis.Redis.from_url(
         url,
         single_connection_client=True,
-        protocol=2,  # which every server and proxy knows
+        protocol=2,  # RESP2, which every server and proxy supports
         retry=Retry(NoBackoff(), 0),
         socket_connect_timeout=CONNECT_S,
         socket_timeout=LONGEST_CALL_S,
@@ -145,7 +150,7 @@ def open_client(url: str) -> Any:
 
 
 def life_of(client: Any) -> str:
-    """Which life of which server this is; an error when it is a replica."""
+    """Return the server's run_id. Raise ConnectionError if the server is a replica."""
     told = client.info("replication")
     if told["role"] != "master":
         source = f"{told.get('master_host')}:{told.get('master_port')}"
@@ -154,7 +159,7 @@ def life_of(client: Any) -> str:
 
 
 def faults_in(told: dict[str, Any]) -> list[str]:
-    """Settings of a server that do not go with registrations."""
+    """Return a message for each setting in the INFO output that is unsafe for registrations."""
     found = []
     policy = str(told.get("maxmemory_policy", NOEVICTION))
     if policy != NOEVICTION:

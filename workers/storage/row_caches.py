@@ -1,4 +1,4 @@
-"""Has read anew what depends on provisioned rows that have changed, as the command for it would."""
+"""Reloads the lists, gateways and cached users that depend on changed provisioned rows."""
 
 from __future__ import annotations
 
@@ -16,22 +16,23 @@ from workers.storage.gateway_tables import GatewayTables
 from workers.tables.users import ADDRESSES, DIALPLAN, DOMAINS
 
 LISTS: Final = {"domain": DOMAINS, "address": ADDRESSES, "dialplan": DIALPLAN}
-USERS: Final = {"subscriber": 2, "dbaliases": 2, "uri": 3}  # with the columns of their usual keys
-MANY: Final = 200  # of more users whatever is cached is forgotten
+# number of columns in each table's standard key
+USERS: Final = {"subscriber": 2, "dbaliases": 2, "uri": 3}
+MANY: Final = 200  # with more changed users, the whole cache is flushed
 
 Changes = Mapping[str, list[list[str]]]
 
 
 class RowReaders:
-    """Everybody on this node who remembers what stood in a table."""
+    """Refreshes this node's caches of provisioned tables after their rows change."""
 
     def __init__(self, child: Child, gateways: GatewayTables) -> None:
         self._child, self._gateways = child, gateways
 
     def changed(self, changes: Changes) -> None:
-        """These records, by table, are others than they were."""
+        """Reload or invalidate everything that depends on these changed records."""
         for name in LISTS.keys() & changes.keys():
-            worker = self._child.tables.shards.owner(0)  # any that serves
+            worker = self._child.tables.shards.owner(0)  # any active worker will do
             number = bytes((LISTS[name],))
             send_internal(self._child, worker, InternalMessage.RELOAD_LIST, number)
         config = self._child.config
@@ -47,7 +48,8 @@ class RowReaders:
             return
         answers = cache_of(self._child, tables)
         are_usual = [len(key) == USERS[name] for name in USERS for key in changes.get(name, ())]
-        if len(are_usual) > MANY or not all(are_usual):  # another key does not say who it is
+        # a non-standard key does not identify the user
+        if len(are_usual) > MANY or not all(are_usual):
             forget_all(self._child, answers)
             return
         for key in self._kept(changes):

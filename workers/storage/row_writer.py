@@ -1,4 +1,4 @@
-"""Rows into a table, thousands at a time: statements are compiled once, rows are plain tuples."""
+"""Bulk row writes, with statements compiled once and rows passed as plain tuples."""
 
 from __future__ import annotations
 
@@ -12,27 +12,27 @@ from proxy.registrar.row_refreshes import REFRESH, Refresh
 from proxy.registrar.rows import Row
 from proxy.storage import statements
 
-ROWS: Final = 500  # written at a time
-DELETED: Final = 50  # each is a question to the server of its own
+ROWS: Final = 500  # rows per statement
+DELETED: Final = 50  # smaller, because each delete is a separate round trip
 
 Part = TypeVar("Part")
 
 
 class RowWriter:
-    """The upsert of one table in one dialect."""
+    """A precompiled bulk upsert for one table in one SQL dialect."""
 
     def __init__(self, rows: statements.Versioned, dialect: Dialect) -> None:
         self._sql, names = compiled(statements.upsert(rows, kind_of(dialect)), dialect)
         self._values = itemgetter(*names)
 
     def write(self, connection: Connection, rows: Sequence[Row]) -> None:
-        """Insert rows, or bring those with their keys up to date."""
+        """Insert the rows, or update the existing rows with the same keys."""
         for some in parts(rows):
             connection.exec_driver_sql(self._sql, [self._values(row) for row in some])
 
 
 class Refresher:
-    """Plain refreshes of rows of `location` in one dialect."""
+    """A precompiled bulk update of refreshed contacts in `location`, for one SQL dialect."""
 
     def __init__(self, dialect: Dialect) -> None:
         kind = kind_of(dialect)
@@ -41,7 +41,7 @@ class Refresher:
         self._counted = 2 if kind == "mysql" else 1
 
     def write(self, connection: Connection, rows: Sequence[Refresh]) -> bool:
-        """Refresh rows; False when one was not as it was known: do not commit then."""
+        """Refresh rows. Return False if one was not at its known version; do not commit then."""
         counted = 0
         for some in parts(rows):
             values = [self._values(row) for row in some]
@@ -50,18 +50,18 @@ class Refresher:
 
 
 def parts(rows: Sequence[Part], count: int = ROWS) -> Iterator[Sequence[Part]]:
-    """So few at a time that a slow database, too, is done with them in seconds."""
+    """Split rows into chunks that even a slow database handles within seconds."""
     for start in range(0, len(rows), count):
         yield rows[start : start + count]
 
 
 def kind_of(dialect: Dialect) -> str:
-    """Which form of a statement."""
+    """Return the statement family of a dialect: "sqlite", "postgresql" or "mysql"."""
     return dialect.name if dialect.name in statements.INSERTS else "mysql"
 
 
 def compiled(statement: ClauseElement, dialect: Dialect) -> tuple[str, list[str]]:
-    """The text of a statement, and the names of its values in their order."""
+    """Compile a statement and return its SQL text and its parameter names in order."""
     made = statement.compile(dialect=dialect)
     names = getattr(made, "positiontup", None)
     if not names:

@@ -1,4 +1,4 @@
-"""`sipherd db`: tables made, brought up to date, or looked at."""
+"""The `sipherd db` commands that create, upgrade, check and compare database tables."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ from workers.storage.record_store import kind_of_store
 from workers.storage.record_store import sentence as store_sentence
 from workers.storage.row_writer import kind_of
 
-LONGEST_CHANGE_S: Final = 3_600  # a new column in a table of millions
+LONGEST_CHANGE_S: Final = 3_600  # adding a column to millions of rows takes long
 LONG_TEXT: Final = WIDTHS["contact"]
 _version: Final = schema.version.c
 
@@ -53,16 +53,17 @@ _FOUND: Final = {
 
 
 def make_trigger(connection: Connection) -> list[str]:
-    """Make it where it is missing; a sentence about that, or about why it cannot be.
+    """Create the trigger that clears stale password hashes, and return messages about it.
 
-    opensips-cli and the control panel write `ha1`, the MD5, and leave the stronger hashes as they
-    were: the old password would go on opening the door by those. The database itself empties them.
+    opensips-cli and the control panel update only `ha1` (MD5), so the old password would still be
+    accepted through the other hashes. The trigger makes the database clear them.
     """
     kind = kind_of(connection.dialect)
     if connection.exec_driver_sql(_FOUND[kind].format(name=NAME)).first():
         return []
     have = {each["name"].lower() for each in inspect(connection).get_columns("subscriber")}
-    if missing := [name for name in OTHERS if name not in have]:  # it would refuse each password
+    # the trigger would make every password change fail
+    if missing := [name for name in OTHERS if name not in have]:
         return [
             f"trigger {NAME} not made, for subscriber lacks {missing[0]}:"
             " `sipherd db upgrade` makes both"
@@ -78,7 +79,7 @@ def make_trigger(connection: Connection) -> list[str]:
 
 
 def statement_for(kind: str) -> str:
-    """The statement that makes the trigger."""
+    """Return the CREATE TRIGGER statement for an SQL dialect."""
     table = schema.subscriber.name
     if kind == "sqlite":
         emptied = ", ".join(
@@ -106,14 +107,14 @@ def statement_for(kind: str) -> str:
 
 
 def create(url: str) -> list[str]:
-    """Make what is missing of the tables; sentences about what was done."""
+    """Create the missing tables and return a message for each action."""
     if kind_of_store(url):
-        return check(url)  # it makes what it needs as it goes
+        return check(url)  # a key-value store needs no schema
     return with_database(_made(url), lambda each: _create(each) + make_trigger(each))
 
 
 def upgrade(url: str) -> list[str]:
-    """Make what is missing of tables and columns, and say so in `version`."""
+    """Add missing tables and columns, update `version`, and return a message for each action."""
     if kind_of_store(url):
         return check(url)
     return with_database(
@@ -122,7 +123,7 @@ def upgrade(url: str) -> list[str]:
 
 
 def check(url: str) -> list[str]:
-    """Sentences about what does not fit; none when the database can be used."""
+    """Return a message for each problem with a database, or [] if it is usable."""
     if kind := kind_of_store(url):
         try:
             return kind.faults(url)
@@ -133,7 +134,7 @@ def check(url: str) -> list[str]:
 
 
 def with_database(url: str, work: Callable[[Connection], list[str]]) -> list[str]:
-    """Work done in one transaction; what goes wrong is a sentence."""
+    """Run `work` in one transaction, converting database errors to SipherdError."""
     if (file := _sqlite_file(url)) and not file.exists():
         raise SipherdError(f"{file} is not there yet: `sipherd db create` makes it")
     engine = make_engine(make_url(url), longest_s=LONGEST_CHANGE_S)
@@ -147,18 +148,18 @@ def with_database(url: str, work: Callable[[Connection], list[str]]) -> list[str
 
 
 def _sqlite_file(url: str) -> Path | None:
-    """The file that the database is; None: it is on a server."""
+    """Return the file of an SQLite URL, or None for a database server."""
     parts = make_url(url)
     return Path(parts.database or "") if parts.get_backend_name() == "sqlite" else None
 
 
 def _made(url: str) -> str:
-    """The URL, once the file of an SQLite database is there."""
+    """Create the file of an SQLite database if it is missing, and return the URL."""
     if file := _sqlite_file(url):
         try:
             file.parent.mkdir(mode=0o750, parents=True, exist_ok=True)
             if not file.exists():
-                file.touch(0o640)  # it has passwords
+                file.touch(0o640)  # not world-readable, because it holds passwords
                 _give_to_owner_of_folder(file)
         except OSError as error:
             raise SipherdError(f"{file} cannot be made: {error.strerror}") from None
@@ -166,7 +167,7 @@ def _made(url: str) -> str:
 
 
 def _give_to_owner_of_folder(file: Path) -> None:
-    """Root often makes what a server of another user has to write."""
+    """When run as root, give a file to its directory's owner, so the server can write to it."""
     if os.geteuid() == 0:
         folder = file.parent.stat()
         os.chown(file, folder.st_uid, folder.st_gid)
@@ -199,7 +200,7 @@ def _upgrade(connection: Connection) -> list[str]:
 
 
 def _enter_versions(connection: Connection) -> list[str]:
-    """Say in `version` how new the tables are that have all that is wanted of them."""
+    """Update the `version` table for each table whose columns are all suitable."""
     have, told = set(inspect(connection).get_table_names()), _versions(connection)
     unfit = {table.name for table, _ in _unfit_columns(connection)}
     done = []
@@ -256,7 +257,7 @@ def _missing_columns(connection: Connection) -> Sequence[tuple[Table, list[Any]]
 
 
 def _unfit_columns(connection: Connection) -> list[tuple[Table, str]]:
-    """Columns that cannot hold what belongs into them; SQLite's hold anything."""
+    """Return the columns whose type is wrong or too narrow. SQLite columns accept anything."""
     if connection.dialect.name == "sqlite":
         return []
     inspector = inspect(connection)
@@ -292,14 +293,14 @@ def _set_version(connection: Connection, table: Table) -> None:
 
 HOW_TO_COMPARE: Final = "pass the other node's rows on: ssh NODE sipherd db rows | sipherd db diff"
 
-Records = dict[tuple[str, str], str]  # table and key to sum
+Records = dict[tuple[str, str], str]  # (table, key) -> checksum
 
 
 def listing(url: str, tables: Sequence[str]) -> list[str]:
-    """The lines of a database.
+    """List a database's provisioned records for `sipherd db rows`.
 
-    A line for each record: its table, its key as JSON, and a sum of what its rows say. No password
-    and no hash of one stands in it.
+    Each line has a record's table, its key as JSON and a checksum of its rows. It contains no
+    passwords or password hashes.
     """
     return with_database(url, lambda each: list(_lines(each, tables)))
 
@@ -316,7 +317,7 @@ def _lines(connection: Connection, names: Sequence[str]) -> Iterator[str]:
 
 
 def read_listing(lines: Iterable[str]) -> Records:
-    """The records that lines tell of."""
+    """Parse the output of `sipherd db rows` into checksums by table and key."""
     found = {}
     for line in filter(None, map(str.strip, lines)):
         table, _, rest = line.partition(" ")
@@ -328,7 +329,7 @@ def read_listing(lines: Iterable[str]) -> Records:
 
 
 def differences(here: Records, there: Records) -> list[str]:
-    """A sentence for each record that is not the same."""
+    """Return a message for each record that differs between two listings."""
     found = []
     for record in sorted(here.keys() | there.keys()):
         table, key = record

@@ -1,8 +1,9 @@
-"""What a server leaves in a database when it stops, to see at its next start who has been there.
+"""A clean-shutdown marker that tells the next start whether a database was complete.
 
-All that is in its tables is in the database then. If the same number is found in both later on,
-what the database lacks has been removed by others: by OpenSIPS, which leaves no notes. A database
-that was lost, or is a copy of yesterday, bears another number, and is told everything anew.
+At shutdown, everything in the tables has been written, and the same random number is stored in the
+tables and in the database. If the two match at the next start, any missing row was deleted by
+another writer, such as OpenSIPS, which leaves no tombstones. A database that was lost or restored
+from a backup has a different number and is rewritten in full.
 """
 
 from __future__ import annotations
@@ -21,14 +22,14 @@ from proxy.storage import schema
 from workers.storage.circuit_breaker import Unavailable
 from workers.storage.database import BadStatement, Database
 
-FOR_EVER: Final = 0xFFFF_FFFF  # notes of removals run out, this one does not
+FOR_EVER: Final = 0xFFFF_FFFF  # tombstones expire, but the marker does not
 VERSION_MS: Final = 1 << 16
 
 _notes: Final = schema.removed
 
 
 def say_farewell(databases: Iterable[Database], node: int, tables: Iterable[Table]) -> None:
-    """Everything has been written, and nobody changes the tables any more."""
+    """Store a shutdown marker in the databases and tables, once all changes are written."""
     number = secrets.randbits(62) | 1
     note = {"id": node, "aor": b"", "record": number.to_bytes(8, "big")}
     try:
@@ -38,15 +39,15 @@ def say_farewell(databases: Iterable[Database], node: int, tables: Iterable[Tabl
                 connection.execute(delete(_notes).where(_notes.c.id == node))
                 connection.execute(insert(_notes).values(**note, version=0, noted_at=FOR_EVER))
     except SQLAlchemyError:
-        return  # the next start writes what it misses
+        return  # without a marker, the next start rewrites missing rows
     for table in tables:
         leave(table, number, int(time.time()) + 1)
 
 
 def left_since(database: Database, node: int, table: Table) -> int:
-    """The version below which all of a table was in this database when the server stopped.
+    """Return the version below which a table was fully in this database at shutdown.
 
-    0 when nobody knows. A farewell is good for one start.
+    Return 0 if that is unknown. The marker is cleared, so it is valid for one start only.
     """
     number, left_at = farewell_of(table)
     leave(table, 0, 0)

@@ -1,7 +1,7 @@
-"""sql-only in the storage process: each REGISTER is one transaction, each lookup one query.
+"""The sql-only mode: each REGISTER is one transaction and each lookup one query.
 
-The rows of the AoR are put into a table of this process's own, the registrar does what it always
-does, and the difference is written. Rows are locked from the first read to the commit.
+The AoR's rows are loaded into a private table, the normal registrar processes the request, and the
+difference is written back. The rows stay locked from the first read until the commit.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ SWEEP_S: Final = 10.0
 
 
 class SqlOnly:
-    """REGISTERs and lookups on the database in use."""
+    """The registrar and location lookup of sql-only mode, working directly on the database."""
 
     def __init__(self, child: Child, stores: DatabaseSet, answerer: QueryHandler) -> None:
         self.child = child
@@ -60,18 +60,18 @@ class SqlOnly:
         self.select_locked = statements.of_aor(lock=True)
         self.writers: dict[str, RowWriter] = {}
         self.clocks: dict[str, DatabaseClock] = {}
-        self.kept = KeptParts()  # of the rows that were read last
+        self.kept = KeptParts()  # for the rows that were read last
         self.sweep_at = 0.0
 
     def begin_anew(self) -> None:
-        """Go by the present settings of the registrar and domains: a reload brings others."""
+        """Rebuild the registrar from the current configuration, at startup and after a reload."""
         self.domain, self.home = default_domain(self.child), home_left_out(self.child)
         rules, witness = rules_of(self.child), Witness(self.child.log).tell
         self.registrar = Registrar(self.table, rules, HybridClock(), Faults(), witness)
-        self.domains_seen = 0  # which state of the table `domain`
+        self.domains_seen = 0  # generation of the `domain` list in use
 
     def register(self, question: StorageQuery) -> None:
-        """One REGISTER."""
+        """Process a REGISTER in one transaction and send the result to the worker."""
         datagram, source, listener = (field or b"" for field in question.fields)
         self._use_domains()
         try:
@@ -92,7 +92,7 @@ class SqlOnly:
             self.answerer.send(question, Status.ANSWERED, [row])
 
     def _use_domains(self) -> None:
-        """Go by the rows of `domain` that the workers go by."""
+        """Update the registrar's domains from the `domain` list that the workers use."""
         access = self.child.tables.access
         if access is None or access.lists.generation(DOMAINS) == self.domains_seen:
             return
@@ -104,7 +104,7 @@ class SqlOnly:
     def _saved(
         self, message: Message, aor: bytes, source: bytes, listener: bytes
     ) -> RegisterResult:
-        """Save; if the database refuses that, once more in letters that it surely has."""
+        """Save a registration, retrying in ASCII if the database rejects it."""
         save = partial(self._save, message=message, aor=aor, source=source, listener=listener)
         try:
             return self.stores.transaction(save)
@@ -183,7 +183,7 @@ class SqlOnly:
             self.writers[dialect.name].write(connection, rows)
 
     def lookup(self, question: StorageQuery) -> None:
-        """The record of one AoR, as the location table would hold it."""
+        """Send the worker an AoR's bindings, encoded as a location table record."""
         aor = question.fields[0] or b""
         try:
             bindings, _ = self.stores.transaction(
@@ -192,7 +192,7 @@ class SqlOnly:
             rows: list[list[bytes | None]] = [[encode(bindings)]] if bindings else []
         except Unavailable:
             self.answerer.send(question, Status.UNAVAILABLE, [])
-        except UnknownLetters:  # anybody can dial them, and no row can have them
+        except UnknownLetters:  # a caller can dial such characters, but no row can contain them
             self.answerer.send(question, Status.ANSWERED, [])
         except (BadStatement, CorruptRecord) as error:
             self.child.log.error("lookup failed", error=error)
@@ -201,7 +201,7 @@ class SqlOnly:
             self.answerer.send(question, Status.ANSWERED, rows)
 
     def sweep(self, now: float) -> None:
-        """Delete what has expired, now and then; no server has to be the one that does it."""
+        """Delete expired rows periodically. Any number of servers may do this concurrently."""
         if now < self.sweep_at:
             return
         self.sweep_at = now + SWEEP_S
@@ -217,14 +217,14 @@ class SqlOnly:
         reader = RowReader(self.domain, clock.as_seconds, not self.home)
         found = connection.execute(statements.run_out(), {"now": now}).all()
         delete = statements.delete_run_out()
-        return [  # but for who has just refreshed, or was deleted by another server
+        return [  # skip rows that were just refreshed, or deleted by another server
             reader.binding(dict(row._mapping))
             for row in found
             if connection.execute(delete, {"identity": row.contact_id, "now": now}).rowcount
         ]
 
     def _clock_of(self, connection: Connection) -> DatabaseClock:
-        """The clock of the database in use; SQLite's and the server's may be in one list."""
+        """Return the clock for a connection's dialect. The URL list may mix dialects."""
         name = connection.dialect.name
         if name not in self.clocks:
             clock = DatabaseClock(connection.dialect)

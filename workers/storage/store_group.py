@@ -1,10 +1,12 @@
-"""Databases of one kind, of which those are written to that the policy wants.
+"""A group of databases of one kind, and the selection of those that receive writes.
 
-failover: the first that is well is used, and an earlier one again as soon as it is back.
-parallel: all that are well are written; reads go to the first of them.
-round-robin: as failover, for databases that replicate among themselves; reads take turns.
+failover: the first available database is used, with failback as soon as an earlier one recovers.
 
-A database that was away, or not in use, is compared with the table before it counts as current.
+parallel: all available databases are written to, and reads go to the first.
+
+round-robin: like failover, for databases that replicate among themselves; reads rotate.
+
+A database that was down or unused is compared with the table before it counts as in sync.
 """
 
 from __future__ import annotations
@@ -19,7 +21,7 @@ from workers.storage.mirrored_table import FollowedTable
 
 
 class FollowedStore:
-    """One database, and the tables that it is told of."""
+    """One database and the tables that are mirrored to it."""
 
     def __init__(self, database: Reachable, followed: list[FollowedTable[Any]]) -> None:
         self.database = database
@@ -27,21 +29,21 @@ class FollowedStore:
 
     @property
     def pending(self) -> int:
-        """How many records have yet to be written."""
+        """The number of records that have yet to be written to this database."""
         return sum(len(each.pending) for each in self.followed)
 
     @property
     def is_current(self) -> bool:
-        """Whether it holds everything."""
+        """True if all tables are in sync and nothing is pending."""
         return all(each.current and not each.pending for each in self.followed)
 
     def is_lost_by(self, followed: FollowedTable[Any]) -> bool:
-        """Whether a table that could not be used makes the whole database useless."""
+        """Return True if a failure of this table makes the whole database unusable."""
         return followed.is_vital or bool(self.database.breaker.failures)
 
 
 class StoreGroup:
-    """Stores that hold the same, the most wanted first."""
+    """Databases that hold the same tables, in order of preference."""
 
     def __init__(
         self, stores: list[FollowedStore], policy: str, log: Log, loaded: set[int]
@@ -49,24 +51,24 @@ class StoreGroup:
         self.stores = stores
         self.policy = policy
         self.log = log
-        self.loaded = loaded  # tables that have been read from any database
+        self.loaded = loaded  # ids of the tables that have been loaded from any database
         self.active: list[FollowedStore] = []
 
     def holds(self, tables: set[int]) -> bool:
-        """Whether any of these tables is written here."""
+        """Return True if any of these tables is mirrored to this group."""
         return any(each.table_id in tables for store in self.stores for each in store.followed)
 
     @property
     def is_away(self) -> bool:
-        """Whether no store answers."""
+        """True if all databases of the group are down."""
         return all(store.database.breaker.failures for store in self.stores)
 
     def order(self) -> list[FollowedStore]:
-        """The stores, the one first that is to be used if it is well."""
+        """Return the databases in the order in which they should be tried."""
         return self.stores
 
     def choose(self) -> None:
-        """See which stores are to be written to, and bring them up to date."""
+        """Select the databases that receive writes, and synchronize them."""
         wanted: list[FollowedStore] = []
         for store in self.order():
             if store.database.is_well() and self._bring_in(store):
@@ -99,13 +101,13 @@ class StoreGroup:
             names = {"table": followed.title, "database": followed.name}
             self.log.info("rows loaded", **names, records=changed)
         else:
-            followed.hear()  # before what is pending is written: it may be over
+            followed.hear()  # first, because another node may have removed a pending contact
             followed.look_again()
         followed.flush()
         followed.retry_at = 0.0
 
     def look_on(self) -> bool:
-        """Go on finding out what was written while a database was away; whether there is more."""
+        """Run one step of rescanning the active databases. Return True if more remains."""
         more = False
         for store in self.active:
             for each in store.followed:
@@ -114,7 +116,7 @@ class StoreGroup:
         return more
 
     def hear(self, now: float) -> None:
-        """Learn what other nodes have done, as often as that is due."""
+        """Poll the active databases for other nodes' changes, where a poll is due."""
         for store in self.active:
             for each in store.followed:
                 if each.current and now >= each.hear_at:
@@ -123,7 +125,7 @@ class StoreGroup:
                         each.hear()
 
     def flush(self, table_id: int, read_at: int) -> bool:
-        """Write what is pending of a table; whether every store in use has it now."""
+        """Write a table's pending changes. Return True if all active databases now have them."""
         written = bool(self.active)
         for store in self.active:
             for each in store.followed:
@@ -137,7 +139,7 @@ class StoreGroup:
         if written:
             return True
         left = [store for store in self.active if not store.database.breaker.failures]
-        if left and self.policy == "parallel":  # what the others missed, they are told later
+        if left and self.policy == "parallel":  # the failed databases catch up later
             self.active = left
             return True
         return False

@@ -1,8 +1,8 @@
-"""Users by the thousand: a query for one costs fifty times what a row of a long answer does.
+"""Preloads all subscribers, because a single query costs fifty times a row of a bulk read.
 
-After a start, or an hour in which few have called, all telephones come at once. When many of them
-have been asked for one by one, the table of users is read page by page into the cache that all
-workers share, if it has the room.
+After a start, or after a quiet hour, all phones authenticate at once. When many users have been
+looked up individually, the `subscriber` table is read page by page into the workers' shared cache,
+if it fits.
 """
 
 from __future__ import annotations
@@ -22,11 +22,11 @@ from workers.storage.database_set import DatabaseSet
 from workers.storage.query_handlers import CREDENTIALS, fields_of
 from workers.tables.users import answers_of
 
-CROWD: Final = 500  # users asked for one by one within PERIOD_S
+CROWD: Final = 500  # individual lookups within PERIOD_S that trigger a preload
 PERIOD_S: Final = 10.0
 PAGE: Final = 1_000
-ROOM: Final = 3 / 4  # of the cache, for users; the rest is for aliases and for those who are none
-AGAIN: Final = 3 / 4  # of the time for which an answer holds
+ROOM: Final = 3 / 4  # share of the cache for users; the rest is for aliases and negative entries
+AGAIN: Final = 3 / 4  # minimum interval between preloads, as a share of the cache TTL
 
 _id: Final = schema.subscriber.c.id
 _PAGE: Final = CREDENTIALS.where(_id > bindparam("after")).order_by(_id).limit(PAGE)
@@ -34,7 +34,7 @@ _BEYOND: Final = select(_id).order_by(_id).limit(1).offset(bindparam("room"))
 
 
 class UserGroups:
-    """Says when the users are read, and reads them."""
+    """Detects bursts of subscriber lookups and preloads all subscribers into the cache."""
 
     def __init__(self, child: Child, databases: DatabaseSet) -> None:
         self.child = child
@@ -42,10 +42,10 @@ class UserGroups:
         self.asked = 0
         self.since = 0.0
         self.again_at = 0.0
-        self.after = -1  # the last row of the page before; -1: nothing is being read
+        self.after = -1  # id of the last row read; -1 if no preload is running
 
     def note(self, users: int, now: float) -> None:
-        """So many have been asked for."""
+        """Count individual subscriber lookups, and start a preload if there is a burst."""
         if now >= self.since + PERIOD_S:
             self.since, self.asked = now, 0
         self.asked += users
@@ -53,7 +53,7 @@ class UserGroups:
             self.begin(now)
 
     def begin(self, now: float) -> None:
-        """Read all users, if the cache has room for them and each has a realm of its own."""
+        """Start a preload if all users fit into the cache and `[auth] use_domain` is on."""
         auth, tables = self.child.config.auth, self.child.tables.access
         self.again_at = now + auth.cache_ttl * AGAIN
         if tables is None or not auth.enabled or not auth.use_domain:
@@ -66,7 +66,7 @@ class UserGroups:
             return
 
     def tick(self, wall: int) -> bool:
-        """Read the next page, if there is one; whether more may follow."""
+        """Load the next page of a running preload. Return True if more may follow."""
         if self.after < 0:
             return False
         try:
@@ -79,7 +79,7 @@ class UserGroups:
         return self.after >= 0
 
     def keep(self, row: Any, wall: int) -> None:
-        """Put one user into the cache, as if a worker had asked for it."""
+        """Put one subscriber row into the cache, unless a fresh entry is already there."""
         fields = fields_of(row)
         name, domain = fields[0] or b"", plain_domain(fields[1] or b"")
         question = SubscriberQuestion(

@@ -1,6 +1,6 @@
-"""`sipherd db add-user`, `remove-user` and `users`: rows of `subscriber`, with hashes.
+"""`sipherd db add-user`, `remove-user` and `users`, which manage the `subscriber` table.
 
-The password itself stands there only where the server is to read it (`calculate_ha1`).
+Only hashes are stored, unless the server needs the plaintext password (`calculate_ha1`).
 """
 
 from __future__ import annotations
@@ -22,7 +22,10 @@ _user = schema.subscriber.c
 
 
 def parse_user(user: str, domains: Sequence[str]) -> tuple[str, str]:
-    """Name and domain of USER@DOMAIN, or of USER in the first domain (also at our address)."""
+    """Parse USER@DOMAIN into (username, domain).
+
+    A bare USER, or a user at this server's own address, belongs to the first domain.
+    """
     ours = Domains([domain.encode() for domain in domains])
     name, at, domain = user.removeprefix("sip:").rpartition("@")
     if not at:
@@ -38,7 +41,10 @@ def parse_user(user: str, domains: Sequence[str]) -> tuple[str, str]:
 def add_user(
     url: str, name: str, domain: str, realm: str, password: str, is_kept: bool = False
 ) -> str:
-    """Enter a user, or give one a new password, which `is_kept` itself; a sentence about it."""
+    """Add a user or change the password, and return a message that says which.
+
+    With `is_kept`, the plaintext password is stored too.
+    """
     secret = password.encode()
     if not 0 < len(secret) <= PASSWORD_BYTES:
         raise SipherdError(f"a password has 1 to {PASSWORD_BYTES} bytes")
@@ -48,7 +54,7 @@ def add_user(
 
     def work(connection: Connection) -> list[str]:
         columns = {each["name"] for each in inspect(connection).get_columns("subscriber")}
-        for missing in hashes.keys() - columns:  # an older table, or a newer one, has fewer
+        for missing in hashes.keys() - columns:  # other schema versions lack some of these columns
             del hashes[missing]
         if other := _taken_for(connection, name, domain):
             raise SipherdError(f"the database cannot tell {name}@{domain} from {other}@{domain}")
@@ -63,7 +69,7 @@ def add_user(
 
 
 def remove_user(url: str, name: str, domain: str) -> bool:
-    """Delete a user, and the aliases and other names that would lead to nobody; False: no user."""
+    """Delete a user with its `dbaliases` and `uri` rows. Return False if there is none."""
 
     def work(connection: Connection) -> list[str]:
         if _taken_for(connection, name, domain):
@@ -82,7 +88,7 @@ def remove_user(url: str, name: str, domain: str) -> bool:
 
 
 def users(url: str) -> list[str]:
-    """Everybody who has a password, by domain and name."""
+    """Return all subscribers as user@domain, sorted by domain and name."""
 
     def work(connection: Connection) -> list[str]:
         rows = connection.execute(select(_user.username, _user.domain))
@@ -97,14 +103,17 @@ def _is_user(name: str, domain: str) -> ColumnElement[bool]:
 
 
 def _taken_for(connection: Connection, name: str, domain: str) -> str:
-    """Whom else the database finds by a name: it may compare without case, phones and we do not."""
+    """Return another username that the database considers equal to `name`, or "".
+
+    The database may ignore case, but SIP usernames are case-sensitive.
+    """
     found = connection.execute(select(_user.username).where(_is_user(name, domain))).scalars()
     names = [(field_of(each) or b"").decode("utf-8", "replace") for each in found]
     return names[0] if names and name not in names else ""
 
 
 def hashes_of(name: str, domain: str, realm: str, password: bytes) -> dict[str, str]:
-    """What stands for the password in each column; the password itself does not stay."""
+    """Return the credential columns for a password: all HA1 hashes and an empty plaintext."""
     ha1, sha256, sha512t256 = ha1s_of(name.encode(), realm.encode(), password)
     ha1b = ha1_of(0, f"{name}@{domain}".encode(), realm.encode(), password)
     return {

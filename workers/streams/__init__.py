@@ -1,1 +1,1 @@
-"""The process that owns all stream connections: TCP, TLS and WebSocket."""
+"""The streams process, which owns all TCP, TLS and WebSocket connections."""

@@ -1,4 +1,4 @@
-"""One connection: from the bytes that its socket gives to whole messages, and back."""
+"""The state of one stream connection, which converts between socket bytes and SIP messages."""
 
 from __future__ import annotations
 
@@ -15,29 +15,29 @@ if TYPE_CHECKING:
     from workers.streams.tls import TlsLayer
     from workers.streams.websocket_upgrade import WebSocketUpgrade
 
-# What has to be agreed upon before SIP is spoken, in this order; most connections skip some.
-CONNECTING: Final = 0  # we have called, and nobody has answered yet
-INTRODUCED: Final = 1  # a balancer is to say whose connection this is
-ENCRYPTING: Final = 2  # TLS
-UPGRADING: Final = 3  # from HTTP to WebSocket
+# Connection states. The handshakes come in this order, and most connections skip some.
+CONNECTING: Final = 0  # outbound TCP connect in progress
+INTRODUCED: Final = 1  # waiting for the PROXY protocol header
+ENCRYPTING: Final = 2  # TLS handshake
+UPGRADING: Final = 3  # HTTP upgrade to WebSocket
 OPEN: Final = 4
 CLOSED: Final = 5
 PONG: Final = b"\r\n"
-RINGING: Final = 1_024  # calls that one connection is kept for: more change nothing
+RINGING: Final = 1_024  # ringing calls tracked per connection; more would make no difference
 
 
 class Owner:
-    """Who looks after connections."""
+    """The callbacks that a connection makes to the event loop that manages it."""
 
     def look_at(self, connection: Connection, matter: int, now: float) -> None:
-        """A connection has had its time for something."""
+        """Handle the expiry of one of a connection's timers; `matter` is the timer ID."""
 
     def rename(self, connection: Connection, named: Address) -> None:
-        """A balancer says whose connection this is; BadMessage when that one has too many."""
+        """Set the client address that a load balancer reported; BadMessage if over limit."""
 
 
 class Connection(Timed):
-    """What is known of one connection; `source` is its other end, with the number of the flow."""
+    """A TCP, TLS or WebSocket connection; `source` is the peer's address with the flow ID."""
 
     def __init__(
         self,
@@ -52,39 +52,39 @@ class Connection(Timed):
         self.fd = fd
         self.listener = listener
         self.source = source
-        self.counted_as = 0  # the source that the bound for one is about
+        self.counted_as = 0  # source key for the per-source connection limit
         self.is_ours = is_ours
         self.state = OPEN
         self.tls: TlsLayer | None = None
         self.upgrade: WebSocketUpgrade | None = None
         self.frames: FrameReader | None = None
         self.framer = Framer()
-        self.came = b""  # read, and not looked at yet
-        self.is_waiting = False  # for the rest of that
-        self.called: Address | None = None  # whom we meant to call
-        self.heard_at = now  # bytes, of whatever kind
-        self.begun_at = 0.0  # of a message that is not all there; 0: there is none
-        self.has_spoken = False  # a whole message
-        self.output = b""  # to be written at the end of the turn
-        self.more: list[bytes] | None = None  # what comes behind that
-        self.unsent = b""  # what the socket did not take
-        self.asked_at = 0.0  # when the last request was sent there
-        self.ringing: dict[bytes, float] | None = None  # calls by their branches, for how long
-        self.has_ended = False  # the other side says no more, and waits for answers
+        self.came = b""  # received but not yet processed
+        self.is_waiting = False  # queued for handshake processing
+        self.called: Address | None = None  # destination of an outbound connection
+        self.heard_at = now  # time of the last received bytes
+        self.begun_at = 0.0  # start time of an incomplete message; 0: none
+        self.has_spoken = False  # a complete message has been received
+        self.output = b""  # to be written at the end of the loop iteration
+        self.more: list[bytes] | None = None  # further output chunks
+        self.unsent = b""  # bytes that the socket has not accepted yet
+        self.asked_at = 0.0  # time of the last request sent on this connection
+        self.ringing: dict[bytes, float] | None = None  # deadlines of ringing calls, by branch
+        self.has_ended = False  # half-closed by the peer, which may still await responses
 
     def fire(self, timer: int, now: float) -> None:
-        """It has had its time for something."""
+        """Pass an expired timer to the event loop."""
         self.loop.look_at(self, timer, now)
 
     @property
     def slot(self) -> int:
-        """Its place in the table of flows."""
+        """The connection's slot in the flow table."""
         return self.source.flow >> 32 & 0xFFFFFF
 
     def messages(self, data: bytes) -> list[bytes]:
-        """What becomes whole with these bytes; a PING stands for a keep-alive.
+        """Add received bytes and return the completed messages; PING stands for a keepalive.
 
-        What is no SIP sets `fault`.
+        After input that is not SIP, `fault` returns the error.
         """
         if self.frames is None:
             return self.framer.feed(data)
@@ -99,20 +99,20 @@ class Connection(Timed):
         return found
 
     def note_ringing(self, branch: bytes, until: float) -> None:
-        """A call rings by this connection, until it is answered and for so long at most."""
+        """Record a call as ringing on this connection until its final response or `until`."""
         if self.ringing is None:
             self.ringing = {}
         if len(self.ringing) < RINGING:
             self.ringing[branch] = until
 
     def rings(self, now: float) -> bool:
-        """Whether any call still does."""
+        """Return True if a call is still ringing over this connection."""
         if self.ringing:
             self.ringing = {branch: until for branch, until in self.ringing.items() if until > now}
         return bool(self.ringing)
 
     def last_words(self) -> bytes:
-        """What is left to say, and what ends a WebSocket and TLS in good order."""
+        """Return the remaining output, the WebSocket close frame and the TLS close_notify."""
         if self.state != OPEN or self.unsent:
             return b""
         if self.frames is not None and self.frames.fault != websocket.NORMAL:
@@ -122,26 +122,26 @@ class Connection(Timed):
         return said if self.tls is None else said + self.tls.last_word()
 
     def fault(self) -> BadMessage | None:
-        """Why nothing more can be read from it."""
+        """Return the framing error that prevents further reading, or None."""
         if self.frames is not None and self.frames.fault:
             return BadMessage(f"WebSocket closed with {self.frames.fault}")
         return self.framer.fault
 
     def unfinished(self) -> int:
-        """How many bytes wait for the rest of their message."""
+        """Return the number of buffered bytes of an incomplete message."""
         if self.frames is not None:
             return self.frames.unfinished
         rest = self.framer.rest
         return 0 if rest is None else len(rest)
 
     def queue(self, message: bytes) -> None:
-        """Write this message at the end of the turn."""
+        """Queue a SIP message for writing, in a WebSocket frame if needed."""
         if self.frames is not None:
             message = websocket.frame(websocket.kind_of(message), message)
         self.add(message)
 
     def add(self, data: bytes) -> None:
-        """Write this at the end of the turn, behind what there is."""
+        """Append raw bytes to the output of this loop iteration."""
         if not self.output:
             self.output = data
         elif self.more is None:
@@ -150,7 +150,7 @@ class Connection(Timed):
             self.more.append(data)
 
     def taken(self) -> bytes:
-        """What has been queued, as the socket is to have it; before it is OPEN, a handshake's."""
+        """Remove and return the queued output, encrypted if TLS; only handshakes before OPEN."""
         if self.state != OPEN:
             return b"" if self.tls is None else self.tls.encrypted(b"")
         data, self.output = self.output, b""
@@ -160,7 +160,7 @@ class Connection(Timed):
         return data if self.tls is None else self.tls.encrypted(data)
 
     def let_go(self) -> None:
-        """Free what has come and was to go: timers remember a closed connection for a while."""
+        """Free the buffers of a closed connection, which timers still reference for a while."""
         self.framer = Framer()
         self.came = self.output = self.unsent = b""
         self.frames = self.upgrade = None
@@ -168,5 +168,5 @@ class Connection(Timed):
         self.more = None
 
     def has_output(self) -> bool:
-        """Whether there is anything to write."""
+        """Return True if there is output to write."""
         return len(self.output) > 0 or (self.tls is not None and len(self.tls.said) > 0)

@@ -1,7 +1,7 @@
-"""One turn of a streams process: read, pass on, write, and let nobody wait for anybody else.
+"""The non-blocking event loop of a streams process: read, dispatch and write.
 
-Whole messages go to the inbox of the worker that owns their call; what workers send comes back by
-this process's own ring. A connection that is slow, silent or hostile costs its own bounds.
+Complete messages go to the inbox of the worker that owns the call. Messages from workers arrive in
+this process's own inbox. A slow, idle or hostile connection can use up only its own limits.
 """
 
 from __future__ import annotations
@@ -45,20 +45,20 @@ if TYPE_CHECKING:
 
 OUT: Final = select.EPOLLOUT
 LARGEST_FD: Final = 0x7FFFFFFF
-ACK: Final = ord("A")  # the kind of a request that nobody answers
+ACK: Final = ord("A")  # `Head.kind` of an ACK, which gets no response
 CANCEL: Final = ord("C")
-STATUS_AT: Final = len("SIP/2.0 ")  # in a response
-PROVISIONAL: Final = ord("1")  # how its status begins
-BATCH: Final = 256  # messages of workers, and events, that a turn takes in
-ACCEPTS: Final = 16  # new connections of a turn, and handshakes: others are not to wait for them
-SILENT_S: Final = 32.0  # without a single message
-IDLE_S: Final = 120.0  # without a registration
-MESSAGE_S: Final = 4.0  # in which a message that has begun has to be all there
-GREETING_S: Final = 10.0  # in which two sides have to agree on how they speak
+STATUS_AT: Final = len("SIP/2.0 ")  # offset of the status code in a response
+PROVISIONAL: Final = ord("1")  # first digit of a provisional response
+BATCH: Final = 256  # worker messages, and events, processed per iteration
+ACCEPTS: Final = 16  # accepts, and handshakes, per iteration; limits the delay for others
+SILENT_S: Final = 32.0  # idle timeout before the first message
+IDLE_S: Final = 120.0  # idle timeout without a registration
+MESSAGE_S: Final = 4.0  # timeout for completing a partial message
+GREETING_S: Final = 10.0  # handshake timeout
 
 
 class StreamLoop(OpenConnections):
-    """What one process does, turn after turn."""
+    """The event loop of one streams process."""
 
     def __init__(
         self,
@@ -76,14 +76,14 @@ class StreamLoop(OpenConnections):
         self.wake_fd = mailbox.eventfd
         self.listeners = {each.fd: each for each in listeners}
         self.greeter = greeter
-        self.written: list[Connection] = []  # have something queued
-        self.early: deque[Connection] = deque()  # have said something before SIP is spoken
+        self.written: list[Connection] = []  # connections with queued output
+        self.early: deque[Connection] = deque()  # connections with handshake data to process
         self.listens = False
 
-    # -- turns ---------------------------------------------------------------------------------
+    # -- loop iterations -----------------------------------------------------------------------
 
     def listen(self, wanted: bool) -> None:
-        """Take new connections, or leave them in the kernel's queue."""
+        """Start or stop accepting connections; when stopped, they wait in the listen backlog."""
         if wanted == self.listens:
             return
         self.listens = wanted
@@ -94,9 +94,10 @@ class StreamLoop(OpenConnections):
                 self.poller.unregister(fd)
 
     def tick(self, events: list[int]) -> list[int]:
-        """See to what epoll has found, and to what workers have sent; descriptors of others.
+        """Process epoll events and worker messages; return the other ready descriptors.
 
-        Who is new comes last: in a storm of handshakes those who are in still get their answers.
+        New connections come last, so that established ones are still served during a handshake
+        storm.
         """
         self.now = time.monotonic()
         self.wall_ns = time.time_ns()
@@ -115,8 +116,8 @@ class StreamLoop(OpenConnections):
                 callers.append(self.listeners[fd])
             elif fd != self.wake_fd:
                 others.append(fd)
-        # All is read before any of it is worked on, and worked on before any is written: the kernel
-        # and we would push each other's code out of the processor's cache with every message.
+        # Read everything, then process it, then write. Alternating per message would make the
+        # kernel's code and ours evict each other from the CPU cache.
         for connection in heard:
             self.take_in(connection)
         self.send()
@@ -136,7 +137,7 @@ class StreamLoop(OpenConnections):
         return others
 
     def rest(self, longest: float) -> list[int]:
-        """Sleep until something happens."""
+        """Wait up to `longest` seconds for I/O, a worker message or a timer; return the events."""
         if len(self.greeting) > 0 and self.admission.is_busy:
             longest = min(longest, QUIET_S)
         if self.early or not self.inbox.announce_sleep():
@@ -149,10 +150,10 @@ class StreamLoop(OpenConnections):
         self.inbox.awake()
         return events
 
-    # -- in ------------------------------------------------------------------------------------
+    # -- input ---------------------------------------------------------------------------------
 
     def accept(self, listener: StreamListener) -> None:
-        """Let in whom there is room for; others wait in the kernel's queue, or are refused."""
+        """Accept new connections within the limits; others stay in the backlog or are rejected."""
         for _ in range(ACCEPTS):
             if self.admission.is_busy:
                 return
@@ -165,10 +166,11 @@ class StreamLoop(OpenConnections):
                 connection.state = self.greeter.begin(connection, listener)
                 if connection.state != OPEN:
                     self.await_greeting(connection, GREETING_S)
-                    self.readable(connection)  # who has to speak first has spoken (open_socket)
+                    # the client's first bytes have arrived (see `open_socket`)
+                    self.readable(connection)
 
     def readable(self, connection: Connection) -> bool:
-        """Read what has come; whether there is something to take in."""
+        """Read from a connection; return True if there is data for `take_in`."""
         if connection.state == CLOSED:
             return False
         try:
@@ -192,7 +194,7 @@ class StreamLoop(OpenConnections):
         return False
 
     def greet(self, connection: Connection) -> None:
-        """Go on with what comes before SIP."""
+        """Continue a connection's PROXY, TLS or WebSocket handshake with its received data."""
         if connection.state == CLOSED:
             return
         connection.is_waiting = False
@@ -218,7 +220,7 @@ class StreamLoop(OpenConnections):
             self.hear_end(connection)
 
     def take_in(self, connection: Connection) -> None:
-        """Pass on the messages that end in what has come."""
+        """Decrypt a connection's received data and dispatch the complete messages."""
         data, connection.came = connection.came, b""
         if connection.tls is not None:
             try:
@@ -231,7 +233,7 @@ class StreamLoop(OpenConnections):
             self.hear_end(connection)
 
     def take_plain(self, connection: Connection, data: bytes) -> None:
-        """Pass on the messages that end in these bytes, which nothing encrypts."""
+        """Dispatch the messages that this plaintext completes."""
         at = 0
         size = len(data)
         while at < size and connection.frames is None:
@@ -242,13 +244,13 @@ class StreamLoop(OpenConnections):
             at += len(message)
         if at < size:
             self.take_pieces(connection, data[at:])
-        elif size:  # half a record of TLS brings nothing to light, and ends nothing
+        elif size:  # a partial TLS record yields no plaintext and must not reset the timer
             connection.begun_at = 0.0
         if connection.has_output():
             self.written.append(connection)
 
     def take_pieces(self, connection: Connection, data: bytes) -> None:
-        """Of messages, keep-alives, or frames."""
+        """Slow path: feed partial messages, keepalives or WebSocket frames to the framer."""
         messages = connection.messages(data)
         for message in messages:
             self.take(connection, message)
@@ -257,12 +259,12 @@ class StreamLoop(OpenConnections):
             self.refuse(connection, fault)
         elif not connection.unfinished():
             connection.begun_at = 0.0
-        elif messages or not connection.begun_at:  # this one has begun now
+        elif messages or not connection.begun_at:  # a new partial message has started
             connection.begun_at = self.now
             self.timers.start(self.now, MESSAGE_S, connection, MESSAGE)
 
     def take(self, connection: Connection, message: bytes) -> None:
-        """A whole message, or a keep-alive."""
+        """Reply to a CRLF or STUN keepalive, or dispatch a complete SIP message to a worker."""
         if message is PING:
             self.counters.add(ids.STREAMS_PINGS, 1)
             self.queue(connection, PONG)
@@ -284,7 +286,7 @@ class StreamLoop(OpenConnections):
         self.delivery.pass_on(call, connection.listener, connection.source, self.wall_ns, message)
 
     def refuse(self, connection: Connection, fault: BadMessage) -> None:
-        """Say what is wrong, if it can be said, and close: nothing that follows means anything."""
+        """Send an error response for a framing error if possible, and close the connection."""
         rest = bytes(connection.framer.rest or b"")
         answer = refusal(rest, fault, connection.source) if b"\r\n\r\n" in rest else None
         if answer:
@@ -294,10 +296,10 @@ class StreamLoop(OpenConnections):
         self.write(connection, self.taken(connection))
         self.close(connection, fault.reason)
 
-    # -- out -----------------------------------------------------------------------------------
+    # -- output --------------------------------------------------------------------------------
 
     def send(self) -> None:
-        """Take what workers want to be sent."""
+        """Queue the outgoing messages from workers on their connections."""
         inbox = self.inbox
         for _ in range(BATCH):
             data = inbox.take()
@@ -318,14 +320,14 @@ class StreamLoop(OpenConnections):
                 self.queue(connection, data)
 
     def end(self, flow: int) -> None:
-        """An operator wants a connection to be closed."""
+        """Close the connection with this flow ID at an operator's request."""
         slot = flow >> 32 & 0xFFFFFF
         connection = self.slots[slot] if slot < len(self.slots) else None
         if connection is not None and connection.source.flow == flow:
             self.close(connection, "closed by an operator")
 
     def note_sent(self, connection: Connection, data: bytes) -> None:
-        """A response ends our waiting for one; a request begins it."""
+        """Track an outgoing request as pending, or stop retransmitting on an outgoing response."""
         head = pair_of(data, self.repetition.cancels > 0)
         if head.branch == 0 or head.kind == ACK:
             return
@@ -337,7 +339,7 @@ class StreamLoop(OpenConnections):
             self.asked.hold(connection, head, data, self.now)
 
     def note_answer(self, connection: Connection, head: Head, data: bytes) -> None:
-        """Who rings may say nothing for minutes."""
+        """Track ringing calls, because their connection may stay idle for minutes."""
         if data[STATUS_AT] == PROVISIONAL:
             until = self.now + self.admission.bounds.ringing_s
             connection.note_ringing(data[head.branch : head.branch_end], until)
@@ -345,13 +347,13 @@ class StreamLoop(OpenConnections):
             connection.ringing.pop(data[head.branch : head.branch_end], None)
 
     def queue(self, connection: Connection, message: bytes) -> None:
-        """To be written at the end of this turn."""
+        """Queue a message to be written at the end of this loop iteration."""
         if not connection.output:
             self.written.append(connection)
         connection.queue(message)
 
     def flush(self) -> None:
-        """Write what has been queued."""
+        """Write the queued output of all connections."""
         if not self.written:
             return
         written, self.written = self.written, []
@@ -363,7 +365,7 @@ class StreamLoop(OpenConnections):
                 self.leave(connection)
 
     def taken(self, connection: Connection) -> bytes:
-        """What is to be written; where TLS is in the midst of something else, it is over."""
+        """Return a connection's pending output; on a TLS error, close it and return b""."""
         try:
             return connection.taken()
         except ssl.SSLError as error:
@@ -371,7 +373,7 @@ class StreamLoop(OpenConnections):
             return b""
 
     def write(self, connection: Connection, data: bytes) -> None:
-        """Give the socket what it takes; too much that waits ends the connection."""
+        """Write to the socket and buffer the rest; close the connection on buffer overflow."""
         if connection.state == CLOSED:
             return
         if connection.unsent:
@@ -385,7 +387,7 @@ class StreamLoop(OpenConnections):
             self.close(connection, "it does not read")
 
     def put(self, connection: Connection, data: bytes) -> bytes:
-        """What of the data the socket does not take."""
+        """Write to the socket and return the bytes that it did not accept."""
         try:
             sent = transmit(connection.fd, data)
         except OSError as error:
@@ -394,14 +396,14 @@ class StreamLoop(OpenConnections):
         return data[sent:] if sent < len(data) else b""
 
     def writable(self, connection: Connection) -> None:
-        """The socket takes more, or our call has been answered."""
+        """Handle a writable socket: complete an outbound connect, or write buffered data."""
         if connection.state == CONNECTING:
             if failure(connection.fd):
                 self.close(connection, "nobody answers there")
                 return
             try:
                 connection.state = self.greeter.answered(connection)
-            except (ValueError, ssl.SSLError):  # a Via may name anything
+            except (ValueError, ssl.SSLError):  # the name from a Via may be invalid
                 self.close(connection, "TLS cannot ask for that name")
                 return
             if connection.state == OPEN:
@@ -415,16 +417,16 @@ class StreamLoop(OpenConnections):
                 self.leave(connection)
 
     def watch(self, connection: Connection) -> None:
-        """Have epoll tell what there is to tell: that somebody has ended, once."""
+        """Update a connection's epoll mask, so that end of input is reported only once."""
         if connection.state != CLOSED:
             wanted = 0 if connection.has_ended else select.EPOLLIN
             self.poller.modify(connection.fd, wanted | (OUT if connection.unsent else 0))
 
-    # -- the end -------------------------------------------------------------------------------
+    # -- closing -------------------------------------------------------------------------------
 
     def hear_end(self, connection: Connection) -> None:
-        """The other side says no more; it may have closed its half only, and wait for answers."""
-        if connection.has_ended:  # and reads nothing either
+        """Handle end of input. The peer may have only half-closed and still expect responses."""
+        if connection.has_ended:  # second event: the peer has closed both directions
             self.close(connection, "closed by the other side")
             return
         connection.has_ended = True
@@ -436,14 +438,14 @@ class StreamLoop(OpenConnections):
             self.watch(connection)
 
     def leave(self, connection: Connection) -> None:
-        """Close what the other side has ended, once it has all answers."""
+        """Close a half-closed connection once no responses are outstanding."""
         if not connection.is_waiting and not (
             connection.state == OPEN and self.is_awaited(connection)
         ):
             self.close(connection, "closed by the other side")
 
     def look_at(self, connection: Connection, matter: int, now: float) -> None:
-        """A connection has had its time for something."""
+        """Handle a connection's partial message, handshake or idle check timer."""
         if connection.state == CLOSED:
             return
         if matter == MESSAGE:
@@ -468,6 +470,7 @@ class StreamLoop(OpenConnections):
             self.close(connection, "idle")
             return
         if connection.frames is not None:
-            self.greeter.ping(connection)  # a browser's script cannot, and proxies cut what is idle
+            # browser scripts cannot ping, and HTTP proxies close idle connections
+            self.greeter.ping(connection)
             self.written.append(connection)
         self.watching.start(now + WATCH_S, connection, LOOK)

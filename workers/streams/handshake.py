@@ -1,4 +1,4 @@
-"""What two sides agree on before they speak SIP: who is calling, TLS, WebSocket."""
+"""The handshakes that precede SIP on a connection: PROXY protocol, TLS and WebSocket."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 
 class Greeter:
-    """The way from an open socket to SIP, as the configuration wants it."""
+    """A driver of the configured PROXY, TLS and WebSocket handshakes of new connections."""
 
     def __init__(self, settings: StreamSettings, certificates: Certificates | None) -> None:
         self.balancers = Trusted(settings.proxies)
@@ -30,13 +30,13 @@ class Greeter:
         self.certificates = certificates
 
     def begin(self, connection: Connection, listener: StreamListener) -> int:
-        """The state of a connection that somebody has opened."""
+        """Start the handshake of an inbound connection and return its first state."""
         if connection.counted_as in self.balancers:
             return INTRODUCED
         return self._after_introduction(connection)
 
     def answered(self, connection: Connection) -> int:
-        """The state of a connection of ours when the other side has answered."""
+        """Start TLS if needed once an outbound connection is established; return its state."""
         if not WAYS[connection.source.transport].is_secure:
             return OPEN
         assert self.certificates is not None
@@ -55,16 +55,16 @@ class Greeter:
 
     def _after_encryption(self, connection: Connection) -> int:
         if WAYS[connection.source.transport].is_web:
-            from workers.streams import websocket_upgrade  # h11, for who uses it
+            from workers.streams import websocket_upgrade  # import h11 only if WebSocket is used
 
             connection.upgrade = websocket_upgrade.WebSocketUpgrade(self.origins)
             return UPGRADING
         return OPEN
 
     def go_on(self, connection: Connection, data: bytes) -> bytes:
-        """Take in what has come; once the connection is OPEN, what is left of it for SIP.
+        """Feed received data to the handshake; once OPEN, return the leftover bytes.
 
-        Raises ssl.SSLError or BadMessage where there is nothing to agree on.
+        Raise ssl.SSLError or BadMessage if the handshake fails.
         """
         if connection.state == INTRODUCED:
             data = self._introduce(connection, data)
@@ -74,7 +74,8 @@ class Greeter:
             rest = tls.shake_hands(data)
             if rest is None:
                 return b""
-            self._identify(connection, tls)  # first: what follows may begin another handshake
+            # first, because the following data may start another handshake
+            self._identify(connection, tls)
             data = tls.decrypted(rest) if rest else b""
             connection.state = self._after_encryption(connection)
         elif connection.state == UPGRADING and connection.tls is not None:
@@ -89,7 +90,7 @@ class Greeter:
         except NoProxy as error:
             if not WAYS[connection.source.transport].is_web:
                 raise BadMessage(str(error)) from None
-            found = 0, None  # a web server, which says it by X-Forwarded-For
+            found = 0, None  # an HTTP proxy, which uses X-Forwarded-For instead
         if found is None:
             connection.came = data
             return b""
@@ -100,7 +101,7 @@ class Greeter:
         return data[size:]
 
     def _identify(self, connection: Connection, tls: TlsLayer) -> None:
-        """Let the names of a client's certificate travel with its address."""
+        """Attach the names in a client's certificate to the connection's source address."""
         source, names = connection.source, tls.peer_names
         if names and not connection.is_ours:
             name = ",".join(names).encode()
@@ -115,7 +116,7 @@ class Greeter:
         if done and upgrade.forwarded_for and connection.counted_as in self.balancers:
             done = self._believe(connection, upgrade)
         connection.add(upgrade.answer)
-        connection.state = OPEN  # so that the answer is written
+        connection.state = OPEN  # so that the HTTP response is written
         if not done:
             raise BadMessage("no WebSocket that speaks SIP")
         connection.upgrade = None
@@ -123,9 +124,10 @@ class Greeter:
         return upgrade.rest
 
     def _believe(self, connection: Connection, upgrade: WebSocketUpgrade) -> bool:
-        """Take a web server's word for who the browser is; False when that one is refused.
+        """Take the client address from X-Forwarded-For; return False if that client is rejected.
 
-        Each server adds whom it has heard, so what a browser claims stands before that.
+        Each proxy appends the address it saw, so the list is read from the end. Entries that the
+        browser supplied come before those.
         """
         named = None
         for host in reversed(upgrade.forwarded_for):
@@ -143,5 +145,5 @@ class Greeter:
         return True
 
     def ping(self, connection: Connection) -> None:
-        """Ask whether a browser is still there, and show those between that it is."""
+        """Queue a WebSocket ping to check the browser and keep HTTP proxies from timing out."""
         connection.add(websocket.frame(websocket.PING, b""))

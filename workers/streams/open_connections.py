@@ -1,4 +1,4 @@
-"""The connections that are open: who has which, how to find one, and what its end means."""
+"""The registry of a streams process's connections: opening, lookup and closing."""
 
 from __future__ import annotations
 
@@ -34,21 +34,22 @@ if TYPE_CHECKING:
     from workers.streams.worker_dispatch import Delivery
     from workers.system.stream_listeners import StreamListener
 
-WATCH_S: Final = 20.0  # between two looks at a connection
+WATCH_S: Final = 20.0  # interval between idle checks of a connection
 CONNECT_S: Final = 4.0
-QUIET_S: Final = 0.05  # a phone far away may take longer, and goes on all the same
-LOOK: Final = 0  # what a connection's timers are for
+# silence after which a handshake stops counting; a distant phone can still finish
+QUIET_S: Final = 0.05
+LOOK: Final = 0  # connection timer IDs
 MESSAGE: Final = 1
 GREETING: Final = 2
 V4: Final = int(socket.AF_INET)
-TELL_AGAIN_S: Final = 300.0  # of a failure that lasts
-FAILURES: Final = 1_000  # remembered
+TELL_AGAIN_S: Final = 300.0  # minimum interval between log lines about the same failure
+FAILURES: Final = 1_000
 READING: Final = select.EPOLLIN
 WRITING: Final = select.EPOLLIN | select.EPOLLOUT
 
 
 class OpenConnections(Owner):
-    """All connections of one process."""
+    """The open connections of one streams process, indexed by descriptor, slot and address."""
 
     def __init__(
         self,
@@ -69,33 +70,34 @@ class OpenConnections(Owner):
         self.watching = self.timers.queue(WATCH_S)
         most = admission.bounds.held_bytes
         self.repetition = Repetition(self.timers, most, self.say_again)
-        self.asked = Repetition(self.timers, most, self.say_again, LAST_S)  # by us: never repeated
+        # requests that we sent; never retransmitted
+        self.asked = Repetition(self.timers, most, self.say_again, LAST_S)
         self.poller = select.epoll()
         self.poll_fd = self.poller.fileno()
         self.connections: dict[int, Connection] = {}  # by descriptor
         self.slots: list[Connection | None] = []
         self.free: list[int] = []
-        self.to: dict[bytes, Connection] = {}  # whom workers name without a flow
-        self.greeting: dict[Connection, None] = {}  # agree on how to speak, oldest first
-        self.quiet: dict[Connection, None] = {}  # were to, and say nothing
-        self.failures: dict[bytes, tuple[str, float]] = {}  # whom we could not call: why, told when
+        self.to: dict[bytes, Connection] = {}  # by peer address, for messages without a flow ID
+        self.greeting: dict[Connection, None] = {}  # in a handshake, oldest first
+        self.quiet: dict[Connection, None] = {}  # stalled in a handshake
+        self.failures: dict[bytes, tuple[str, float]] = {}  # by destination: (reason, time logged)
         self.now = time.monotonic()
         self.wall_ns = time.time_ns()
 
     def say_again(self, connection: Connection, message: bytes) -> bool:
-        """Nobody has answered this: perhaps nobody has it. False: nobody waits for it any more."""
+        """Retransmit a request to its worker; return False if its connection is closed."""
         if connection.state == CLOSED:
             return False
         self.counters.add(ids.STREAMS_REPEATED, 1)
         call = call_id_hash(message)
-        # without a time: it has not been received once more
+        # Use timestamp 0, because the request was not actually received again.
         self.delivery.pass_on(call, connection.listener, connection.source, 0, message)
         return True
 
     def enter(
         self, fd: int, listener: StreamListener, peer: Address, is_ours: bool
     ) -> Connection | None:
-        """A connection more; None when there is no room."""
+        """Register a new connection; close it and return None if a limit is exceeded."""
         counted_as = source_at(peer.sockaddr)
         if self.admission.is_full or not self.admission.enter(counted_as):
             self.counters.add(ids.STREAMS_REFUSED, 1)
@@ -123,13 +125,13 @@ class OpenConnections(Owner):
         return connection
 
     def await_greeting(self, connection: Connection, longest: float) -> None:
-        """It has so long to agree with us on how to speak."""
+        """Count a connection as handshaking and give it `longest` seconds to finish."""
         self.greeting[connection] = None
         self.admission.handshakes += 1
         self.timers.start(self.now, longest, connection, GREETING)
 
     def greeted(self, connection: Connection) -> None:
-        """It has agreed with us, or never will."""
+        """Stop counting a connection as handshaking, whether it succeeded or not."""
         if connection in self.greeting:
             del self.greeting[connection]
             self.admission.handshakes -= 1
@@ -137,9 +139,9 @@ class OpenConnections(Owner):
             self.quiet.pop(connection, None)
 
     def make_room(self) -> None:
-        """Who says nothing keeps nobody else from shaking hands, however many they are.
+        """Stop counting stalled handshakes against the limit, so that they cannot block others.
 
-        They have their time all the same, but for one in ten of all connections at most.
+        They keep their timeout, but may take at most a tenth of the connection limit.
         """
         for connection in list(self.greeting):
             if self.now - connection.heard_at >= QUIET_S:
@@ -149,7 +151,7 @@ class OpenConnections(Owner):
             self.close(next(iter(self.quiet)), "it says nothing, and others wait")
 
     def rename(self, connection: Connection, named: Address) -> None:
-        """A balancer says whose connection this is; BadMessage when that one has too many."""
+        """Set the client address that a load balancer reported; BadMessage if over limit."""
         counted_as = source_at(named.sockaddr)
         if not self.admission.enter(counted_as):
             self.counters.add(ids.STREAMS_REFUSED, 1)
@@ -163,7 +165,7 @@ class OpenConnections(Owner):
         self.flows.name(connection.slot, sockaddr_by(named, UDP))
 
     def find(self, sockaddr: bytes, listener: int) -> Connection | None:
-        """The connection that an address names, or a new one; None when it is gone."""
+        """Return the connection for a sockaddr, connecting if it has no flow ID; None if gone."""
         flow = flow_in(sockaddr)
         if not flow:
             return self.to.get(sockaddr) or self.call(address_from(sockaddr), listener)
@@ -174,9 +176,9 @@ class OpenConnections(Owner):
         return connection
 
     def call(self, to: Address, listener: int) -> Connection | None:
-        """A connection to somebody; an open one will do where a URI names an address, no domain.
+        """Return an outbound connection to `to`, reusing an open one if it names only an IP.
 
-        Carriers do so in Contact, and have shown a certificate for their domain.
+        Carriers put an IP address in Contact although their certificate is for their domain.
         """
         if to.name == to.host:
             found: Connection | None = self.to.get(sockaddr_by(to, to.transport))
@@ -185,19 +187,19 @@ class OpenConnections(Owner):
         return self.connect(to, listener)
 
     def call_back(self, response: bytes, sockaddr: bytes, listener: int) -> Connection | None:
-        """A new connection for a response whose own is gone (RFC 3261 §18.2.2)."""
+        """Find or open a connection for a response whose own has closed (RFC 3261 §18.2.2)."""
         to = new_way_back(response, address_from(sockaddr))
         return None if to is None else self.find(to.sockaddr, listener)
 
     def connect(self, to: Address, listener: int) -> Connection | None:
-        """Call somebody; what is to be said waits until there is an answer."""
+        """Start an outbound connection; None on failure. Output waits until it is open."""
         by = self.by_number.get(listener)
         if by is None:
             return None
         family = socket.AF_INET6 if to.is_v6 else socket.AF_INET
         try:
             sock = socket.socket(family, socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
-        except OSError as error:  # the machine has none left
+        except OSError as error:  # out of sockets
             self.tell_failure(to, error.strerror or "")
             return None
         try:
@@ -218,7 +220,10 @@ class OpenConnections(Owner):
         return connection
 
     def tell_failure(self, to: Address, why: str) -> None:
-        """Somebody cannot be called: a gateway that is down is tried each second, and told once."""
+        """Log a connection failure unless it was logged recently.
+
+        A gateway that is down is retried every second, which would flood the log.
+        """
         before, told_at = self.failures.get(to.sockaddr, ("", 0.0))
         if why == before and self.now - told_at < TELL_AGAIN_S:
             return
@@ -228,11 +233,11 @@ class OpenConnections(Owner):
         self.log.warning("connection failed", to=to.hostport, reason=why)
 
     def awaits_answer(self, connection: Connection, now: float) -> bool:
-        """Whether a request was sent there that somebody may still wait for."""
+        """Return True if a request sent on this connection may still get a response."""
         return connection.asked_at > 0 and now - connection.asked_at < LAST_S
 
     def is_awaited(self, connection: Connection) -> bool:
-        """Whether the other side may wait for something to be said."""
+        """Return True if the peer may still be waiting for data on this connection."""
         return (
             connection.has_output()
             or len(connection.unsent) > 0
@@ -241,27 +246,27 @@ class OpenConnections(Owner):
         )
 
     def forget_way(self, connection: Connection) -> None:
-        """Nobody else is to be reached by it."""
+        """Remove a connection from the address index, so that it is not reused."""
         called = b"" if connection.called is None else connection.called.sockaddr
         for to in (sockaddr_by(connection.source, connection.source.transport), called):
             if self.to.get(to) is connection:
                 del self.to[to]
 
     def return_requests(self, connection: Connection) -> None:
-        """No answer comes from there: whoever waits for one is told."""
+        """Report the unanswered requests sent on this connection to their workers as failed."""
         if self.awaits_answer(connection, self.now):
             for data in self.asked.end(connection):
                 self.delivery.give_back(data)
 
     def close(self, connection: Connection, why: str) -> None:
-        """It is over."""
+        """Close a connection and release its resources; `why` is logged."""
         if connection.state == CLOSED:
             return
         if connection.called is not None and connection.asked_at and connection.state != OPEN:
             self.tell_failure(connection.called, why)
         else:
             self.log.debug("connection closed", source=connection.source.hostport, why=why)
-        with suppress(OSError):  # the other side has gone without a word
+        with suppress(OSError):  # the peer may already be gone
             said = connection.last_words()
             if said:
                 transmit(connection.fd, said)
@@ -272,7 +277,7 @@ class OpenConnections(Owner):
         self.slots[connection.slot] = None
         self.free.append(connection.slot)
         self.forget_way(connection)
-        os.close(connection.fd)  # which epoll notices
+        os.close(connection.fd)  # also removes it from epoll
         self.admission.leave(connection.counted_as)
         self.return_requests(connection)
         connection.let_go()
@@ -281,7 +286,7 @@ class OpenConnections(Owner):
 
 
 def flow_in(sockaddr: bytes) -> int:
-    """The number of the connection that stands behind a sockaddr (proxy/sip/address.py), or 0."""
+    """Return the flow ID appended to a sockaddr (see `Address`), or 0 if there is none."""
     p = sockaddr
     at = 17 if p[0] == V4 else 29
     return word_at(p, at) if len(sockaddr) >= at + 8 else 0

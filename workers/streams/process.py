@@ -1,4 +1,4 @@
-"""The process that owns connections: it decrypts, cuts and writes, and decides nothing (R15)."""
+"""The streams process: it owns connections and does TLS and framing, but no routing (R15)."""
 
 from __future__ import annotations
 
@@ -26,15 +26,15 @@ from workers.system import memory, priority
 from workers.system.descriptors import allow_descriptors
 
 BEAT_S = 0.1
-GARBAGE = 50_000  # objects more than before, until a search: what is let go leaves no rings
+GARBAGE = 50_000  # net allocations between GC runs; freed objects leave no cycles
 KEEP_OUT_S = 1.0
-LOOK_S = 60.0  # whether certificates have been renewed
-AFTERWARDS_S = 60.0  # beyond the longest registration, for the phone that refreshes it late
+LOOK_S = 60.0  # interval between checks for renewed certificates
+AFTERWARDS_S = 60.0  # grace beyond the longest registration, for late refreshes
 HELD_BYTES = 8 << 20
 
 
 def run(child: Child) -> int:
-    """The entry point of a streams process."""
+    """Run a streams process and return its exit status."""
     memory.bound(child.config.streams.memory_mb)
     allow_descriptors()
     process = StreamsProcess(child)
@@ -45,7 +45,7 @@ def run(child: Child) -> int:
 
 
 class StreamsProcess:
-    """One process's connections, and what it takes from the configuration."""
+    """A streams process: its event loop, certificates and reloadable settings."""
 
     def __init__(self, child: Child) -> None:
         assert child.streams is not None
@@ -67,7 +67,7 @@ class StreamsProcess:
         child.prepare = self.prepare
 
     def greeter(self, child: Child) -> Greeter:
-        """What new connections are met with; raises CertificateError."""
+        """Build the handshake driver from the configuration; may raise CertificateError."""
         assert child.streams is not None
         encrypts = any(WAYS[each.transport].is_secure for each in child.streams.listeners)
         config = child.config
@@ -78,7 +78,7 @@ class StreamsProcess:
         return Greeter(config.streams, certificates)
 
     def renew(self) -> None:
-        """Take up certificates whose files have changed, once they are whole; days pass anyway."""
+        """Update the certificate expiry gauge and load changed certificates if they are valid."""
         self.tell_days()
         changed = files_changed(self.child.config)
         if changed == self.changed:
@@ -92,7 +92,7 @@ class StreamsProcess:
         self.child.log.notice("certificate renewed", days_left=self.tell_days())
 
     def keep_out(self) -> None:
-        """Close the connections of whom the flood guard has banned, and take no new ones."""
+        """Close the connections of sources that the flood guard has banned, and reject new ones."""
         sources, loop = self.child.tables.sources, self.loop
         if sources is None:
             return
@@ -105,7 +105,7 @@ class StreamsProcess:
                     loop.close(connection, "banned")
 
     def tell_days(self) -> int:
-        """Count the days that are left, for whoever watches."""
+        """Update the gauge of days until the first certificate expires, and return that number."""
         certificates = self.loop.greeter.certificates
         days = 0 if certificates is None else certificates.days_left
         if self.child.index == 0:
@@ -113,7 +113,7 @@ class StreamsProcess:
         return days
 
     def prepare(self, child: Child) -> Commit:
-        """Another revision: open connections stay as they are."""
+        """Prepare a configuration reload and return its commit function. Connections stay open."""
         greeter, bounds = self.greeter(child), bounds_of(child.config)
 
         def commit() -> None:
@@ -125,7 +125,7 @@ class StreamsProcess:
         return commit
 
     def serve(self) -> int:
-        """Turn after turn until told to leave; 0."""
+        """Run the event loop until the process is told to stop; return 0."""
         child, loop = self.child, self.loop
         for fd in (loop.wake_fd, child.stop_fd, child.parent_fd):
             loop.poller.register(fd, select.EPOLLIN | select.EPOLLET)
@@ -152,7 +152,7 @@ class StreamsProcess:
 
 
 def files_changed(config: Config) -> tuple[tuple[int, ...], ...]:
-    """When each file of [tls] was last written, and who may read it; () where it cannot be had."""
+    """Return the mtime, mode and owner of each [tls] file; () for an inaccessible one."""
     paths = [path for pair in config.tls.pairs for path in (pair.certificate, pair.key) if path]
     return tuple(map(_state_of, paths))
 
@@ -166,7 +166,7 @@ def _state_of(path: Path) -> tuple[int, ...]:
 
 
 def bounds_of(config: Config) -> Bounds:
-    """How much one process takes on."""
+    """Build the connection limits of one streams process from the configuration."""
     settings = config.streams
     exempt = Trusted(chain(settings.trusted, settings.proxies))
     return Bounds(

@@ -1,6 +1,6 @@
-"""Sockets as the system has them, by their descriptors.
+"""Direct socket system calls on file descriptors.
 
-No object stands for one, and all are read into the same room.
+No Python socket objects are created, and all reads share one buffer.
 """
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize, PyBytes_GET_SIZE
 from libc.errno cimport EAGAIN, EINTR, errno
@@ -43,7 +43,7 @@ cdef epoll_event _events[EVENTS]
 
 
 cpdef list events_of(int poller, double seconds):
-    """What epoll finds within so many seconds, each as mask << 32 | descriptor."""
+    """Wait up to `seconds` for epoll events; return each as mask << 32 | descriptor."""
     cdef int milliseconds = <int>(seconds * 1_000 + 0.999)
     cdef int count, at
     cdef list found = []
@@ -57,17 +57,17 @@ cpdef list events_of(int poller, double seconds):
 
 
 cpdef tuple let_in(int fd):
-    """The next who calls at a listening socket: descriptor and sockaddr; None when nobody does."""
+    """Accept a connection and return (descriptor, sockaddr), or None if none is pending."""
     cdef sockaddr_storage name
     cdef socklen_t size = sizeof(name)
     cdef int found = accept4(fd, <sockaddr *>&name, &size, SOCK_NONBLOCK | SOCK_CLOEXEC)
-    if found < 0:  # nobody is left, or it went away
+    if found < 0:  # the backlog is empty, or the client has gone
         return None
     return found, PyBytes_FromStringAndSize(<char *>&name, size)
 
 
 cpdef int failure(int fd) except -1:
-    """Why a call of ours has not been answered; 0 when it has been."""
+    """Return the errno of a failed outbound connect (SO_ERROR), or 0 on success."""
     cdef int value = 0
     cdef socklen_t size = sizeof(value)
     if getsockopt(fd, SOL_SOCKET, SO_ERROR, &value, &size) < 0:
@@ -76,16 +76,17 @@ cpdef int failure(int fd) except -1:
 
 
 cpdef acknowledge(int fd):
-    """Say that all has come, though there is nothing to answer.
+    """Send a TCP ACK immediately (TCP_QUICKACK), although there is no data to send.
 
-    The other side's next words may wait for that (Nagle's algorithm), which else takes 40 ms.
+    The peer's next write may wait for the ACK (Nagle's algorithm), which is otherwise delayed by 40
+    ms.
     """
     cdef int value = 1
     setsockopt(fd, IPPROTO_TCP, TCP_QUICKACK, &value, sizeof(value))
 
 
 cpdef bytes receive(int fd):
-    """What has come, b"" at its end, None when there is nothing yet; raises OSError."""
+    """Read without blocking; return b"" at end of input or None if no data is ready."""
     cdef ssize_t size
     while True:
         size = recv(fd, _room, ROOM, MSG_DONTWAIT)
@@ -98,7 +99,7 @@ cpdef bytes receive(int fd):
 
 
 cpdef Py_ssize_t transmit(int fd, bytes data) except -1:
-    """How many bytes the socket has taken; raises OSError."""
+    """Write without blocking and return the number of bytes accepted; may raise OSError."""
     cdef ssize_t size
     cdef int flags = MSG_DONTWAIT | MSG_NOSIGNAL
     while True:

@@ -1,8 +1,8 @@
-"""One key for the TLS tickets of all processes of a server: who comes back is greeted briefly.
+"""A TLS session ticket key shared by all processes, so that clients can resume sessions.
 
-OpenSSL gives each context a key of its own, so tickets would be worth nothing once a process has
-been replaced or the configuration reloaded. And when a process has died, all its phones come back
-at once. The key lives in memory alone, as long as the server.
+OpenSSL gives each context its own key, which would invalidate all tickets on a process restart or
+reload. That matters most after a crash, when all phones reconnect at once. The key is kept only in
+memory, for the lifetime of the server.
 """
 
 from __future__ import annotations
@@ -15,15 +15,16 @@ from collections.abc import Iterable
 from typing import Final
 
 SET_KEYS: Final = 59  # SSL_CTRL_SET_TLSEXT_TICKET_KEYS in openssl/ssl.h
-# Of these it is known that a context begins with its SSL_CTX (PySSLContext in Modules/_ssl.c).
+# Python versions whose SSLContext is known to start with its SSL_CTX (PySSLContext in
+# Modules/_ssl.c).
 KNOWN: Final = ((3, 11), (3, 12), (3, 13), (3, 14))
 
 
 def share_tickets(contexts: Iterable[ssl.SSLContext], key: bytes) -> bool:
-    """Let these contexts take each other's tickets; False where Python does not allow it.
+    """Set the same ticket key on these contexts; return False if this Python does not allow it.
 
-    Not those that ask for a client's certificate: who comes back is not asked again, although the
-    authority that vouched for it may be trusted no longer.
+    Contexts that verify client certificates are skipped. A resumed session is not verified again,
+    although its CA may no longer be trusted.
     """
     file = getattr(_ssl, "__file__", None)
     if file is None or sys.implementation.name != "cpython" or sys.version_info[:2] not in KNOWN:

@@ -1,7 +1,7 @@
-"""TLS below a connection: bytes in, bytes out, and no socket (ssl.MemoryBIO).
+"""Sans-I/O TLS for stream connections, based on ssl.MemoryBIO.
 
-All connections of a process share the two places where OpenSSL reads and writes. Nothing stays in
-them from one call to the next. Two of its own would be an eighth of what an idle connection takes.
+All connections of a process share one input and one output BIO, which are empty between calls. Two
+BIOs per connection would be an eighth of an idle connection's memory.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ import ssl
 from contextlib import suppress
 from typing import Any, Final
 
-# What a certificate of the other side says, as RFC 5922 §7.1 reads it.
+# The subjectAltName types that identify a peer (RFC 5922 §7.1).
 _NAMES: Final = ("DNS", "URI", "IP Address")
 
 _incoming = ssl.MemoryBIO()
@@ -18,26 +18,26 @@ _outgoing = ssl.MemoryBIO()
 
 
 def leave_nothing() -> None:
-    """Throw away what a connection that failed has left, an alert most often."""
+    """Discard what a failed connection left in the shared BIOs, usually an alert."""
     _incoming.read()
     _outgoing.read()
 
 
 class TlsLayer:
-    """One connection's encryption. `said` is what it has to say by itself, and is not written."""
+    """The TLS state of one connection. `said` holds protocol bytes not yet written."""
 
     def __init__(self, context: ssl.SSLContext, is_server: bool, name: str | None = None) -> None:
         self.object: Any = context.wrap_bio(
             _incoming, _outgoing, server_side=is_server, server_hostname=name
         )
-        self.is_whole = True  # what has come ends where a record does
+        self.is_whole = True  # the input so far ends at a record boundary
         self.said = b""
-        self.has_ended = False  # the other side has said its last word
+        self.has_ended = False  # the peer has sent close_notify
 
     def shake_hands(self, data: bytes) -> bytes | None:
-        """Go on with the handshake; None until it is done, then what has come behind it.
+        """Continue the handshake; return None until it is done, then any data that followed it.
 
-        Raises ssl.SSLError.
+        May raise ssl.SSLError.
         """
         _incoming.write(data)
         try:
@@ -47,17 +47,17 @@ class TlsLayer:
         finally:
             self.said += _outgoing.read()
             data = _incoming.read()
-        # What wraps it is interpreted, and of use until now: a certificate has been chosen by it.
+        # Bypass the Python wrapper for speed. It was needed only to select a certificate.
         self.object = getattr(self.object, "_sslobj", self.object)
         return data
 
     def decrypted(self, data: bytes) -> bytes:
-        """What `data` brings to light; raises ssl.SSLError."""
+        """Decrypt received data and return the plaintext; may raise ssl.SSLError."""
         is_one = self.is_one(data)
         most = len(data)
         found = b""
         _incoming.write(data)
-        while True:  # until there is nothing left, lest another connection reads it
+        while True:  # drain the shared BIO, or another connection would read it
             try:
                 piece: bytes = self.object.read(most)
             except ssl.SSLWantReadError:
@@ -66,21 +66,21 @@ class TlsLayer:
                 leave_nothing()
                 raise
             if is_one and piece:
-                return piece  # and there was no room for anything else
+                return piece  # a single record: nothing else can be left
             if not piece:
                 self.has_ended = True
                 break
             found = found + piece if found else piece
             if len(piece) < most and not _incoming.pending:
-                break  # to be told so by an exception takes longer than to decrypt
+                break  # raising SSLWantReadError costs more than decrypting
         if _incoming.pending:
-            _incoming.read()  # behind the other side's last word
+            _incoming.read()  # discard data after close_notify
         if _outgoing.pending:
             self.said += _outgoing.read()
         return found
 
     def is_one(self, data: bytes) -> bool:
-        """Whether this is one record and nothing else, as it nearly always comes."""
+        """Return True if `data` is exactly one TLS record, which is the common case."""
         p = data
         at = count = 0
         size = len(data)
@@ -91,7 +91,7 @@ class TlsLayer:
         return self.is_whole and count == 1
 
     def encrypted(self, data: bytes) -> bytes:
-        """What to write to the socket to say `data`."""
+        """Encrypt `data` and return the bytes to write, including pending protocol bytes."""
         if data:
             try:
                 self.object.write(data)
@@ -104,15 +104,15 @@ class TlsLayer:
         return said + _outgoing.read()
 
     def last_word(self) -> bytes:
-        """What tells the other side that this is all, and nobody has cut it off (close_notify)."""
-        with suppress(ssl.SSLError):  # it waits for theirs
+        """Return the close_notify alert, which shows the peer that nothing was truncated."""
+        with suppress(ssl.SSLError):  # shutdown would wait for the peer's close_notify
             self.object.shutdown()
         said, self.said = self.said, b""
         return said + _outgoing.read()
 
     @property
     def peer_names(self) -> tuple[str, ...]:
-        """The names in the certificate of the other side, if it was verified."""
+        """The subjectAltName values in the peer's certificate, if it was verified."""
         certificate: dict[str, Any] = self.object.getpeercert() or {}
         names = certificate.get("subjectAltName", ())
         return tuple(value for kind, value in names if kind in _NAMES)

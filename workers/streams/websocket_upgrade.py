@@ -1,4 +1,4 @@
-"""From HTTP to WebSocket (RFC 6455 §4.2, RFC 7118 §4): one request, read by h11."""
+"""The HTTP upgrade to WebSocket (RFC 6455 §4.2, RFC 7118 §4), parsed with h11."""
 
 from __future__ import annotations
 
@@ -13,23 +13,26 @@ MOST_BYTES: Final = 16_384
 GUID: Final = b"258EAFA5-E914-47DA-95CA-C5AB0DC85B11"
 VERSION: Final = b"13"
 SIP: Final = b"sip"
-# An address with or without a port, of either family: "[2001:db8::1]:443", "192.0.2.1:443".
+# An IPv4 or IPv6 address with an optional port: "[2001:db8::1]:443", "192.0.2.1:443".
 HOST: Final = re.compile(rb"\[([^]]*)\](?::\d+)?|([^:]*)(?::\d+)?|(.*)")
 V4_IN_V6: Final = re.compile(rb"::ffff:(?=\d+\.)")
 
 
 class WebSocketUpgrade:
-    """A browser's first request. `answer` is what it gets, `rest` what came behind the request."""
+    """The server side of a WebSocket opening handshake.
+
+    `answer` is the HTTP response to send, and `rest` is the data that followed the request.
+    """
 
     def __init__(self, origins: tuple[str, ...]) -> None:
         self.origins = {origin.lower().encode() for origin in origins}
         self.http = h11.Connection(h11.SERVER, max_incomplete_event_size=MOST_BYTES)
         self.answer = b""
         self.rest = b""
-        self.forwarded_for: list[bytes] = []  # hosts, as web servers say that are between
+        self.forwarded_for: list[bytes] = []  # hosts from X-Forwarded-For
 
     def feed(self, data: bytes) -> bool | None:
-        """True: it is a WebSocket now; False: it has been refused; None: there is more to come."""
+        """Parse received data; return True if upgraded, False if rejected, None if incomplete."""
         self.http.receive_data(data)
         try:
             event = self.http.next_event()
@@ -44,7 +47,7 @@ class WebSocketUpgrade:
         if b"websocket" not in values_of(event, b"upgrade") or not key:
             return self.refuse(426)
         if headers.get(b"sec-websocket-version") != VERSION:
-            return self.refuse(426)  # which names ours (§4.4)
+            return self.refuse(426)  # the 426 lists our version (§4.4)
         if SIP not in values_of(event, b"sec-websocket-protocol"):
             return self.refuse(400)
         if self.origins and headers.get(b"origin", b"").lower() not in self.origins:
@@ -64,7 +67,7 @@ class WebSocketUpgrade:
         return True
 
     def refuse(self, status: int) -> bool:
-        """Say no, and why; False."""
+        """Prepare an HTTP error response with this status, and return False."""
         headers = [(b"Content-Length", b"0"), (b"Connection", b"close")]
         if status == 426:
             headers += [(b"Upgrade", b"websocket"), (b"Sec-WebSocket-Version", VERSION)]
@@ -77,13 +80,13 @@ class WebSocketUpgrade:
 
 
 def values_of(request: h11.Request, name: bytes) -> list[bytes]:
-    """Every value of a header, which may stand on several lines (RFC 9110 §5.3), in lower case."""
+    """Return all comma-separated values of an HTTP header, in lower case (RFC 9110 §5.3)."""
     lines = [value for key, value in request.headers if key == name]
     return [value.strip().lower() for value in b",".join(lines).split(b",") if value.strip()]
 
 
 def host_in(forwarded: bytes) -> bytes:
-    """The host in a value of X-Forwarded-For."""
+    """Return the host of an X-Forwarded-For value, without port or brackets."""
     matched = HOST.fullmatch(forwarded)
     host = b"" if matched is None else matched[matched.lastindex or 0]
     return V4_IN_V6.sub(b"", host)

@@ -1,4 +1,4 @@
-"""From a stream to the worker that owns the call, whichever generation it belongs to."""
+"""Delivery of messages from stream connections to the worker that owns the call."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ UNSENT: Final = bytes([InternalMessage.UNSENT])
 
 
 class Delivery:
-    """The inboxes of all workers, as they come and go."""
+    """A dispatcher that pushes stream messages into worker inboxes, including draining ones."""
 
     def __init__(self, child: Child) -> None:
         self.child = child
@@ -32,7 +32,7 @@ class Delivery:
         self.version = -1
 
     def attend(self) -> None:
-        """Notice which workers keep calls of before."""
+        """Refresh the list of draining workers if the worker table has changed."""
         version = self.places.version
         if version != self.version:
             self.version = version
@@ -41,11 +41,11 @@ class Delivery:
     def pass_on(
         self, call: int, listener: int, source: Address, received_ns: int, data: bytes
     ) -> None:
-        """Give a message to the worker that its call belongs to; `call` is its hash."""
+        """Push a message to the worker that owns its call; `call` is the Call-ID hash."""
         self._put(call, listener, source.sockaddr, received_ns, data)
 
     def give_back(self, data: bytes) -> None:
-        """Tell the worker that its request has not reached anybody; responses are forgotten."""
+        """Tell the owning worker that its request could not be sent. Responses are just dropped."""
         if not data.startswith(RESPONSE):
             self._put(call_id_hash(data), INTERNAL_LISTENER, b"", 0, UNSENT + data)
 
@@ -68,5 +68,5 @@ class Delivery:
         return self.shards.owner(call)
 
     def wake(self) -> None:
-        """Wake the workers that were asleep when something was put into their inbox."""
+        """Wake the workers that were asleep when a message was pushed to their inbox."""
         wake_owners(self.sleepers, self.child.inbox_eventfds)

@@ -1,9 +1,9 @@
-"""Generations of workers: one takes the place of the other, and nothing is lost on the way.
+"""Worker generations: replacing all workers without losing a call or a datagram.
 
-Whatever changes what a worker is made of - their number, the addresses, the program - is done by
-new workers. They make themselves ready beside the old ones; when all are, the old ones publish the
-calls that they keep and stop reading, and the new ones read on, from the same sockets. What comes
-for a call that an old worker keeps is handed to it, until it has none left and ends.
+Any change to the worker count, the listening addresses or the program starts new workers. They
+initialize alongside the old ones; when all are ready, the old ones publish the calls they still own
+and stop reading, and the new ones read from the same sockets. Messages for an old worker's calls
+are passed to it until it has none left and exits.
 """
 
 from __future__ import annotations
@@ -25,19 +25,19 @@ if TYPE_CHECKING:
     from workers.supervisor.resources import Resources
     from workers.supervisor.system import System
 
-MOST_WORKERS: Final = 64  # of one generation, as [workers] udp allows
-MOST_LEAVING: Final = 8  # generations; each may take minutes to end
-SWITCH_S: Final = 1.0  # for the old ones to publish their calls: then it is done without
-CLOSE_S: Final = 2.0  # for everybody to notice that a generation is to be sent nothing any more
-AFTER_RINGING_S: Final = 60.0  # beyond timer C: what an answered or a cancelled call still takes
+MOST_WORKERS: Final = 64  # per generation, the maximum of [workers] udp
+MOST_LEAVING: Final = 8  # draining generations; each may take minutes to finish
+SWITCH_S: Final = 1.0  # time for old workers to publish their calls before the switch is forced
+CLOSE_S: Final = 2.0  # time for all processes to stop sending to a closing generation
+AFTER_RINGING_S: Final = 60.0  # added to Timer C: time an answered or cancelled call still needs
 LOOK_S: Final = 0.002
 LOOK_LEAVING_S: Final = 0.1
 
 
 class Generations:
-    """The generation that serves, those that go, and the one that comes, if any.
+    """Manages the serving, draining and incoming generations of workers.
 
-    Workers come into the supervisor's list of children, and leave it, here.
+    Worker slots are added to and removed from the supervisor's child list only here.
     """
 
     def __init__(
@@ -58,34 +58,34 @@ class Generations:
         self.numbers = max(each.number for each in children.generations)
         self.wanted = len(self.serving.slots)
         self._holds = False
-        self.failure = ""  # why the last that was to come does not serve
+        self.failure = ""  # why the last incoming generation was abandoned
 
-    # -- what others ask ---------------------------------------------------------------------------
+    # -- queries -----------------------------------------------------------------------------------
 
     @property
     def all(self) -> list[Generation]:
-        """Every generation that has processes, or will have."""
+        """All generations: draining, serving and incoming."""
         return [*self.leaving, self.serving, *([self.coming] if self.coming else [])]
 
     @property
     def idle(self) -> bool:
-        """Whether a new generation may begin."""
+        """True if a new generation can be started now."""
         room = PLACES - sum(len(each.slots) for each in self.all) >= MOST_WORKERS
         return self.coming is None and room and len(self.leaving) < MOST_LEAVING
 
     @property
     def ready(self) -> bool:
-        """Whether every worker of the one that comes can take over."""
+        """True if every worker of the incoming generation is ready to take over."""
         slots = self.coming.slots if self.coming is not None else []
         return bool(slots) and all(slot.pid and self._places.phase(slot.index) for slot in slots)
 
     def is_coming(self, slot: Slot) -> bool:
-        """Whether it belongs to a generation that can still be abandoned."""
+        """Return True if a slot belongs to the incoming generation."""
         return self.coming is not None and slot.generation == self.coming.number
 
     @property
     def empty(self) -> bool:
-        """Whether no worker has anything under way any more, and all know that they are to end."""
+        """True if all workers have seen the shutdown command and have nothing in progress."""
         places = self._places
         return all(
             places.phase(slot.index) is WorkerPhase.EMPTY
@@ -95,19 +95,19 @@ class Generations:
         )
 
     def due(self, now: float) -> float:
-        """When to come back at the latest."""
+        """Return the latest time at which `tick` must be called again."""
         if self.coming is not None:
             return now + LOOK_S
         return now + LOOK_LEAVING_S if self.leaving else FOREVER
 
-    # -- a new one ---------------------------------------------------------------------------------
+    # -- starting a generation ---------------------------------------------------------------------
 
     def renew(
         self, why: str, count: int, endpoints: tuple[Endpoint, ...], hold: bool = False
     ) -> None:
-        """Begin a new generation; with `hold` it waits, when it is ready, for switch().
+        """Start a new generation of workers; with `hold`, it waits for `switch()` once ready.
 
-        Raises SipherdError, and has changed nothing, when it cannot have what it needs.
+        Raises `SipherdError`, with nothing changed, if its sockets or files cannot be opened.
         """
         number, now = self.numbers + 1, self._system.now()
         places = self._free_places(count)
@@ -122,11 +122,11 @@ class Generations:
             number, endpoints, slots, GenerationStep.PREPARING, now + BOOT_DEADLINE_S
         )
         for slot in slots:
-            slot.respawn_at = now  # if it cannot be forked below
+            slot.respawn_at = now  # retried if the fork below fails
             self._places.enter(slot.index, number, WorkerCommand.PREPARE)
         self._slots += slots
         self.coming, self.numbers, self.failure, self._holds = coming, number, "", hold
-        self.wanted = len(slots)  # from now on others may be asked for
+        self.wanted = len(slots)  # later requests change the count from here
         self._log.notice("workers starting", generation=number, workers=len(slots), why=why)
         for slot in slots:
             self._spawn(slot)
@@ -139,7 +139,7 @@ class Generations:
         return {endpoint for each in self.all for endpoint in each.endpoints}
 
     def abandon(self, reason: str) -> None:
-        """The one that comes does not; what serves goes on."""
+        """Abandon the incoming generation; the serving one continues."""
         coming = self.coming
         assert coming is not None
         self.leaving.append(coming)
@@ -152,7 +152,9 @@ class Generations:
     # -- the hand-over -----------------------------------------------------------------------------
 
     def switch(self) -> None:
-        """Let those that serve hand over to those that come, if they do not do so already."""
+        """Start the hand-over from the serving to the incoming generation, unless already
+        started.
+        """
         old, coming = self.serving, self.coming
         if coming is None or coming.step is not GenerationStep.PREPARING:
             return
@@ -170,13 +172,13 @@ class Generations:
                     listeners &= ~(1 << number)
                 self._places.leave_listeners(slot.index, listeners)
         for slot in coming.slots:
-            slot.ever_up = True  # from here on who ends is replaced: there is no way back
+            slot.ever_up = True  # no way back now: a worker that exits is restarted
         coming.version = self.announce()
         coming.step = GenerationStep.TAKING_OVER
         coming.deadline = self._system.now() + SWITCH_S
 
     def _complete(self, now: float, order: WorkerCommand = WorkerCommand.SERVE) -> None:
-        """The old ones read no more: the new ones do."""
+        """Finish the hand-over: the new workers read the sockets and the old ones drain."""
         old, new = self.serving, self.coming
         assert new is not None
         self._resources.bind_sockets(len(new.slots))
@@ -193,10 +195,10 @@ class Generations:
         self.serving, self.coming = new, None
         self._log.notice("workers serve", generation=new.number, workers=len(new.slots))
 
-    # -- time passes -------------------------------------------------------------------------------
+    # -- timers ------------------------------------------------------------------------------------
 
     def tick(self, now: float) -> None:
-        """What is due."""
+        """Advance the incoming and the draining generations."""
         coming = self.coming
         if coming is not None:
             self._bring(coming, now)
@@ -206,7 +208,7 @@ class Generations:
             self._see_off(each, now)
 
     def follow(self) -> None:
-        """Have as many workers as are wanted."""
+        """Start a new generation if the requested worker count differs from the current one."""
         if self.wanted == len(self.serving.slots) or not self.idle:
             return
         try:
@@ -216,7 +218,7 @@ class Generations:
             self._log.error("workers abandoned", generation=self.numbers + 1, reason=error)
 
     def want(self, more: int) -> None:
-        """One more, or one less."""
+        """Change the requested worker count by `more`, within 1 and `MOST_WORKERS`."""
         self.wanted = max(1, min(self.wanted + more, MOST_WORKERS))
 
     def _bring(self, coming: Generation, now: float) -> None:
@@ -238,7 +240,8 @@ class Generations:
         elif going.step is GenerationStep.CLOSING:
             if self._is_seen(going.version) or now >= going.deadline:
                 self._dismiss(going, now)
-        elif going.step is not GenerationStep.LEAVING:  # abandoned, and could not be told
+        # abandoned, but the exit command was not sent
+        elif going.step is not GenerationStep.LEAVING:
             self._dismiss(going, now)
         elif now >= going.deadline:
             for slot in going.living:
@@ -262,7 +265,7 @@ class Generations:
         going.step, going.deadline = GenerationStep.LEAVING, now + going.slots[0].spec.grace_s
 
     def _finish(self, gone: Generation) -> None:
-        """Forget it, or begin with that again in the next turn."""
+        """Remove a generation whose workers have all exited; safe to repeat after a failure."""
         gone.endpoints = ()
         for slot in gone.slots:
             if slot in self._slots:
@@ -275,10 +278,10 @@ class Generations:
         self.leaving.remove(gone)
         self._log.notice("workers gone", generation=gone.number)
 
-    # -- the end -----------------------------------------------------------------------------------
+    # -- shutdown ----------------------------------------------------------------------------------
 
     def refuse(self, now: float) -> None:
-        """The server stops: nobody takes on anything new."""
+        """Begin shutdown: make all workers reject new requests."""
         if self.coming is not None and self.coming.step is GenerationStep.TAKING_OVER:
             self._complete(now, WorkerCommand.REFUSE)
         elif self.coming is not None:
@@ -289,14 +292,17 @@ class Generations:
         self.serving.version = self.announce()
 
     def dismiss(self) -> None:
-        """The server stops: all workers end."""
+        """Tell all workers to exit because the server is stopping."""
         for each in self.all:
             for slot in each.slots:
                 self._places.order(slot.index, WorkerCommand.LEAVE)
         self.announce()
 
     def announce(self) -> int:
-        """Let all workers look at their orders, and send nothing to those that have ended."""
+        """Publish the workers' commands, mark exited workers as gone and wake the rest.
+
+        Returns the new version of the worker table.
+        """
         for each in self.all:
             for slot in each.slots:
                 if slot.leaving and not slot.pid:
@@ -308,7 +314,7 @@ class Generations:
         return version
 
     def _is_seen(self, version: int) -> bool:
-        """Whether all know of it who read sockets or have calls: not who prepares, or leaves."""
+        """Return True if all serving and draining workers have seen this worker table version."""
         return all(
             self._places.seen(slot.index) >= version
             for each in (*self.leaving, self.serving)
@@ -318,18 +324,18 @@ class Generations:
 
 
 def worker_slot(spec: ChildSpec, place: int, generation: int, number: int) -> Slot:
-    """The slot of worker `number` of a generation, in its place."""
+    """Create the slot for worker `number` of a generation, at worker index `place`."""
     return Slot(spec, place, FIRST_WORKER_ROW + place, generation=generation, number=number)
 
 
 def ring(slot: Slot) -> None:
-    """Let a worker look at its orders."""
+    """Wake a child process so that it reads its commands."""
     if slot.stop_fd >= 0:
         add_to(slot.stop_fd)
 
 
 def first_children(specs: list[ChildSpec], endpoints: tuple[Endpoint, ...]) -> Children:
-    """A slot for each child; row 0 of the process table is the supervisor's own."""
+    """Create the initial slot of every child; process table row 0 is the supervisor's."""
     others = [
         (spec, index) for spec in specs if not spec.reads_sockets for index in range(spec.count)
     ]

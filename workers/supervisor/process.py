@@ -1,8 +1,8 @@
-"""The supervisor: it forks, watches, replaces and stops the children, and does nothing else.
+"""The supervisor: forks, monitors, restarts and stops the child processes, nothing else.
 
-Its life is a stage with a deadline, and one loop: wait for whatever comes first, read the signals,
-reap, watch, act on what is due. Nothing sleeps elsewhere and nothing is raised out of the loop:
-what the system refuses costs a line in the log, and is tried again in the next turn.
+It has a lifecycle stage with a deadline, and one loop: wait for the next event, read signals, reap
+children, check heartbeats, run timers. Nothing sleeps elsewhere and no exception leaves the loop: a
+failed system call is logged and retried in the next iteration.
 """
 
 from __future__ import annotations
@@ -37,20 +37,19 @@ if TYPE_CHECKING:
     from workers.supervisor.resources import Resources
     from workers.supervisor.system import System
 
-ABORT_GRACE_S: Final = 1.0  # for writing the traces of a process that hangs
+ABORT_GRACE_S: Final = 1.0  # time for a hung process to write its traceback
 WATCH_S: Final = 0.5
 FLUSH_S: Final = 0.05
 FORK_RETRY_S: Final = 0.1
-FAULT_PAUSE_S: Final = 0.05  # before the turn that follows a failed one
-FAULTS_BORNE: Final = 5  # failed turns, before the signal or end they failed on is dropped
-LOOK_S: Final = 0.01  # whether the workers have anything left
+FAULT_PAUSE_S: Final = 0.05  # delay after a failed loop iteration
+FAULTS_BORNE: Final = 5  # failed iterations before the pending signals and exits are dropped
+LOOK_S: Final = 0.01  # interval for checking whether the workers have drained
 
 
 class Changes:
-    """The change that is under way, if any, and those that are asked for.
+    """Runs reloads and upgrades one at a time.
 
-    What is asked for meanwhile is remembered, and done once, in the order in which it was asked
-    for.
+    Requests that arrive while one is running are queued, without duplicates, in order of arrival.
     """
 
     def __init__(
@@ -63,16 +62,16 @@ class Changes:
             resources, generations, slots, self._trial, lambda: self._reload in self._asked
         )
         self._asked: list[Callable[[], Steps[None]]] = []
-        self._steps: Steps[None] | None = None  # None: they have to begin, or to begin again
+        self._steps: Steps[None] | None = None  # None: must be started or restarted
         self._until: Until
         self._deadline: float
 
     def reload(self) -> None:
-        """Read the files anew, as soon as may be."""
+        """Queue a reload of the configuration and the policy."""
         self._ask(self._reload)
 
     def upgrade(self) -> None:
-        """Go on as the program that is found now, as soon as may be."""
+        """Queue a live upgrade to the currently installed program version."""
         self._ask(self._upgrade.steps)
 
     def _ask(self, change: Callable[[], Steps[None]]) -> None:
@@ -80,21 +79,21 @@ class Changes:
             self._asked.append(change)
 
     def stop(self) -> None:
-        """The server ends, and nothing is changed any more."""
+        """Kill any running validation process because the server is stopping."""
         self._trial.kill()
 
     def process_ended(self, exit: Exit) -> None:
-        """A process has ended, perhaps that of a trial."""
+        """Handle the exit of a child process, which may be the validation process."""
         self._trial.note(exit)
 
     def due(self, now: float) -> float:
-        """When to come back at the latest."""
+        """Return the latest time at which `tick` must be called again."""
         if self._steps is None:
             return now
         return min(self._generations.due(now), self._deadline, now + self._until.look_s)
 
     def tick(self, now: float) -> None:
-        """What is due."""
+        """Advance the worker generations and the running reload or upgrade."""
         self._generations.tick(now)
         if self._steps is None:
             self._go_on(None, now)
@@ -102,7 +101,7 @@ class Changes:
             self._go_on(came, now)
 
     def _go_on(self, came: bool | None, now: float) -> None:
-        """To what is waited for next; whatever a change raises is its end."""
+        """Resume the running change until its next wait; an exception aborts the change."""
         steps, self._steps = self._steps or self._one_by_one(), None
         self._until = next(steps) if came is None else steps.send(came)
         self._deadline = now + self._until.within_s
@@ -121,11 +120,11 @@ class Changes:
 
 
 class Stage(enum.Enum):
-    """Where in its life the supervisor is."""
+    """Lifecycle stage of the supervisor."""
 
     STARTING = "starting"
     RUNNING = "running"
-    DRAINING = "draining"  # what is under way is finished, nothing new is begun
+    DRAINING = "draining"  # finishing work in progress, accepting nothing new
     STOPPING = "stopping"
     STOPPED = "stopped"
 
@@ -135,37 +134,38 @@ ENDING: Final = frozenset({Stage.DRAINING, Stage.STOPPING})
 
 @dataclass(slots=True)
 class Life:
-    """The stage, and until when it may last."""
+    """The supervisor's current lifecycle stage, its deadline and the exit status."""
 
     stage: Stage = Stage.STARTING
     deadline: float | None = None
-    told: Stage | None = None  # the last stage that everybody concerned has been told
-    over: bool = False  # plainly said, for the loop must not fail where nothing catches it
+    told: Stage | None = None  # the last stage announced to the children and to systemd
+    over: bool = False  # a plain flag, because the loop condition must not raise
     exit_status: int = 0
     clean: bool = True  # no child had to be killed while it was stopping
 
 
 class Supervisor:
-    """The one loop over the child table."""
+    """The supervisor's main loop over all child process slots."""
 
     def __init__(self, children: Children, resources: Resources, system: System) -> None:
         self.resources = resources
         self.log = resources.log
         self.slots = children.slots
-        runs = any(slot.pid for slot in self.slots)  # under the program before
+        # inherited from the previous version in an upgrade
+        runs = any(slot.pid for slot in self.slots)
         self.life = Life(Stage.RUNNING, told=Stage.RUNNING) if runs else Life()
         self._system = system
         self.generations = Generations(resources, system, children, self._spawn)
         self.changes = Changes(resources, system, self.generations, self.slots)
         self._watched_at = self._fed_at = system.now()
-        # What has been taken from the kernel and will not come again stays here until it is done.
+        # Events read from the kernel are not delivered again, so they stay queued until handled.
         self._signals: deque[int] = deque()
         self._exits: deque[Exit] = deque()
         self._arrived: set[int] = set()
-        self._faults = 0  # turns that failed one after the other
+        self._faults = 0  # consecutive failed iterations
 
     def run(self) -> int:
-        """Live until stopped; the exit status."""
+        """Run until stopped and return the exit status."""
         if self.life.stage is Stage.STARTING:
             self._begin()
         while not self.life.over:
@@ -177,7 +177,7 @@ class Supervisor:
         return self.life.exit_status
 
     def _begin(self) -> None:
-        """Fork all, the workers as soon as may be: what only others need is loaded after them."""
+        """Fork all children: those the workers wait for, then the workers, then the rest."""
 
         def turn_of(slot: Slot) -> int:
             return 0 if slot.spec.is_awaited else 1 if slot.spec.reads_sockets else 2
@@ -191,7 +191,8 @@ class Supervisor:
             self._on_signal(self._signals[0])
             self._signals.popleft()
         now = self._system.now()
-        self._notice_ready(now)  # first: who ends right after coming up has been up
+        # first, so a child that exits right after start-up counts as started
+        self._notice_ready(now)
         self._system.reap(self._exits)
         while self._exits:
             self._on_exit(self._exits[0], now)
@@ -204,7 +205,7 @@ class Supervisor:
         self.resources.log_output.sink.flush()
 
     def _survive(self, error: Exception) -> None:
-        """Go on after a turn that failed; what it failed on is tried again, a few times."""
+        """Log a failed loop iteration; drop the pending events after repeated failures."""
         self._faults += 1
         if self._faults > FAULTS_BORNE:
             self._signals.clear()
@@ -255,7 +256,7 @@ class Supervisor:
             self._enter_stopping(0.0)
             return
         config = self.resources.config
-        # Once its addresses are another node's, nobody can answer what is under way here.
+        # If the addresses have failed over to another node, no response can arrive here.
         drain_s = config.workers.drain_seconds if is_reachable(config.listen.udp) else 0.0
         self.log.notice("stopping", signal=name, drain_s=drain_s, grace_s=self._grace_s)
         self.life.deadline = self._system.now() + drain_s
@@ -270,7 +271,7 @@ class Supervisor:
         self.life.stage = Stage.STOPPING
 
     def _tell(self, now: float) -> None:
-        """Have everybody know what stage has begun; told again if that fails."""
+        """Announce a new lifecycle stage to the children and systemd; retried on failure."""
         stage = self.life.stage
         if stage in {Stage.STARTING, self.life.told}:
             return
@@ -300,12 +301,12 @@ class Supervisor:
         else:
             self.log.notice("log reopened")
 
-    # Ends and beginnings of children
+    # Child exits and restarts
 
     def _on_exit(self, exit: Exit, now: float) -> None:
         slot = next((each for each in self.slots if each.pid == exit.pid), None)
         self.changes.process_ended(exit)
-        if slot is None:  # somebody else's child that we inherited
+        if slot is None:  # an inherited process that is not one of the supervised children
             return
         if slot.ends_by is not None and self.life.stage not in ENDING:
             self._renew(slot, exit)
@@ -314,11 +315,11 @@ class Supervisor:
         stopping |= self.life.stage is Stage.DRAINING and exit.code == ExitCode.OK
         decision = decide(exit, slot, stopping, now)
         self.resources.tables.slots.release(slot.row)
-        self.resources.wake_all()  # it may have been about to, and what it left waits for that
+        self.resources.wake_all()  # it may have died just before waking the reader of its messages
         lived_s = now - slot.started_at
         note_failure(exit, slot, now)
         if not stopping:
-            slot.respawn_at = now  # holds if what follows fails
+            slot.respawn_at = now  # remains in effect if the code below fails
         slot.pid = 0
         if isinstance(decision, Replace):
             self._replace(slot, decision.after_s, now)
@@ -372,7 +373,7 @@ class Supervisor:
 
     def _spawn(self, slot: Slot) -> None:
         now = self._system.now()
-        slot.respawn_at = now + FORK_RETRY_S  # holds if what follows fails
+        slot.respawn_at = now + FORK_RETRY_S  # remains in effect if the code below fails
         slot.up_at = slot.aborted_at = slot.ends_by = None
         try:
             if slot.generation:
@@ -389,7 +390,7 @@ class Supervisor:
         slot.image = self.resources.lineage.number
 
     def _be_child(self, slot: Slot) -> int:
-        """Run the child's whole life; its exit status."""
+        """Run a child's entry point in the forked process and return its exit status."""
         try:
             child = self.resources.enter_child(slot, self.slots, self.generations.all)
             return run_target(child, slot.spec)
@@ -397,7 +398,7 @@ class Supervisor:
             self.log.error("process could not begin", what=slot.title, reason=reason_of(error))
         return ExitCode.CRASHED
 
-    # Watching
+    # Heartbeat monitoring
 
     def _notice_ready(self, now: float) -> None:
         self.resources.newly_up(self._arrived)
@@ -422,14 +423,15 @@ class Supervisor:
         }
 
     def _watch(self, now: float) -> None:
-        """Find the children whose heart has stopped."""
+        """Check the children's heartbeats for hung or slow processes."""
         asleep_s = now - self._watched_at
         if asleep_s < WATCH_S:
             return
         self._watched_at = now
         self.resources.tables.slots.beat(0, int(now * 1_000))
         hang_s = self.resources.config.workers.hang_seconds
-        suspended = asleep_s > WATCH_S + hang_s / 2  # we all slept: nobody could beat meanwhile
+        # the machine was suspended, so missed heartbeats do not count
+        suspended = asleep_s > WATCH_S + hang_s / 2
         for slot in self.slots:
             if not slot.pid:
                 continue
@@ -441,7 +443,7 @@ class Supervisor:
         self._feed_watchdog(now)
 
     def _feed_watchdog(self, now: float) -> None:
-        """Tell the service manager that we live, if every process has given a sign of life."""
+        """Ping the systemd watchdog if every child has sent a heartbeat since the last ping."""
         if now - self._fed_at < self.resources.manager.watchdog_s:
             return
         if all(slot.heartbeat_at > self._fed_at or not slot.pid for slot in self.slots):
@@ -463,14 +465,14 @@ class Supervisor:
             self._trace_if_slow(slot, now - slot.heartbeat_at)
 
     def _trace_if_slow(self, slot: Slot, silent_s: float) -> None:
-        """A worker that has been at one thing for long writes what it is: mostly a policy."""
+        """Make a slow worker log its stack trace; the cause is usually the policy."""
         if silent_s > self.resources.config.workers.slow_seconds:
             slot.found_slow = True
             self.log.warning("process is slow", what=slot.title, silent_s=silent_s)
             self.resources.tables.slots.counters(0).add(counters.SLOW_TURNS)
             self._system.kill(slot.pid, signals.TRACE)
 
-    # The way to the end
+    # Shutdown
 
     def _advance(self, now: float) -> None:
         self._tell(now)

@@ -1,7 +1,8 @@
-"""Reload (SIGHUP): every process takes over new settings and a new policy, or none does.
+"""Reload (SIGHUP): all processes apply the new settings and policy, or none does.
 
-The files are tried in a process of their own. What passes is offered to every process, and holds
-when all are ready for it. Where workers are to be others than they are, new ones take their place.
+The files are validated in a separate process. The resulting revision is offered to every process
+and committed when all are ready. If the worker count or the UDP listeners change, new workers
+replace the old ones.
 """
 
 from __future__ import annotations
@@ -32,18 +33,18 @@ if TYPE_CHECKING:
     from workers.supervisor.generations import Generations
     from workers.supervisor.resources import Resources
 
-DEADLINE_S: Final = 30.0  # of the trial
-GENTLE_S: Final = 3.0  # of that with what others leave of the processors
-PATIENCE_S: Final = 10.0  # for every process to make itself ready
+DEADLINE_S: Final = 30.0  # time limit of the validation process
+GENTLE_S: Final = 3.0  # part of that time during which it runs at idle priority
+PATIENCE_S: Final = 10.0  # time limit for all processes to prepare
 LOOK_S: Final = 0.02
 MISTAKES_TOLD: Final = 10
 MISTAKE_CHARACTERS: Final = 400
-CHANGES_TOLD: Final = 50  # each set of gateways is one, and the page of the outcome has an end
+CHANGES_TOLD: Final = 50  # each gateway set counts as one, and the outcome page is limited
 
 
 @dataclass(frozen=True, slots=True)
 class Reload:
-    """What a reload does."""
+    """The reload procedure: validate, offer, then commit or reject a new revision."""
 
     resources: Resources
     generations: Generations
@@ -51,7 +52,7 @@ class Reload:
     trial: Trial
 
     def steps(self) -> Steps[None]:
-        """Try what the files say, offer it to every process, and take it or leave it."""
+        """Validate the files, offer the revision to all processes, then commit or reject it."""
         page = self.resources.tables.reloads
         outcome = ReloadOutcome.read(page)
         outcome._replace(begun=outcome.begun + 1).write(page)
@@ -68,7 +69,7 @@ class Reload:
             yield Until(partial(self._take, revision, renews))
 
     def _read(self) -> Steps[ConfigRevision]:
-        """The revision that the files describe now, as a process has found it good."""
+        """Validate the configuration files in a separate process and return the new revision."""
         held = self.resources
         work = partial(try_files, held.board, held.config, held.script, held.nice)
         exit, lines = yield from self.trial.run(work, DEADLINE_S, GENTLE_S)
@@ -81,7 +82,7 @@ class Reload:
         return held.board.revision()
 
     def _renew(self, config: Config) -> bool:
-        """Begin a generation of workers if these are to be others than they are."""
+        """Start new workers if their count or UDP listeners change; return True if so."""
         serving = self.generations.serving
         count = wanted_workers(config, len(serving.slots))
         if (config.listen.udp, count) == (serving.endpoints, len(serving.slots)):
@@ -91,7 +92,7 @@ class Reload:
         return True
 
     def _offer(self, renews: bool) -> Steps[None]:
-        """Let every process make itself ready."""
+        """Offer the revision and wait for all processes; raise if one rejects it or times out."""
         self.resources.board.offer()
         self.resources.wake_all()
         yield Until(
@@ -103,19 +104,22 @@ class Reload:
             raise SipherdError(f"{late} did not answer within {PATIENCE_S:.0f} s")
 
     def _objection(self, renews: bool) -> str:
-        """Why the offer cannot hold, if somebody has said so."""
+        """Return the reason why the offered revision was rejected, or "" if it was not."""
         if renews and self.generations.coming is None:
             return f"new workers: {self.generations.failure}"
         refused = self._who_says(False)
         return f"{refused} cannot take it over: see the line of that process" if refused else ""
 
     def _late(self, renews: bool) -> str:
-        """Who is not ready yet."""
+        """Return the names of the processes that are not ready yet, or ""."""
         waits = renews and not self.generations.ready
         return self._who_says(None) or ("the new workers" if waits else "")
 
     def _who_says(self, answer: bool | None) -> str:
-        """The processes with this answer; those of a program before do not see the offer."""
+        """Return the names of the processes that cast this vote.
+
+        Processes that still run an older program version do not see the offer and are left out.
+        """
         held = self.resources
         return ", ".join(
             slot.title
@@ -143,7 +147,8 @@ class Reload:
         for slot in self.slots:
             if changed and slot.pid and not slot.leaving and slot.image != held.lineage.number:
                 held.log.warning("older process keeps its settings", what=slot.title)
-        held.tables.slots.counters(0).add(counters.RELOADS)  # then the log says more
+        # counted last, so the log already has the details
+        held.tables.slots.counters(0).add(counters.RELOADS)
         return True
 
     def _refuse(self, reasons: list[str]) -> bool:
@@ -159,7 +164,7 @@ class Reload:
         return True
 
     def _tell(self, changed: str = "", refused: tuple[str, ...] = ()) -> None:
-        """Let those know who wait for it."""
+        """Publish the outcome for a waiting `sipherd reload` command."""
         held = self.resources
         begun = ReloadOutcome.read(held.tables.reloads).begun
         outcome = ReloadOutcome(begun, begun, held.board.holds, changed, refused)
@@ -167,27 +172,28 @@ class Reload:
 
 
 def wanted_workers(config: Config, present: int) -> int:
-    """How many workers there are to be: as many as there are, unless the file says it."""
+    """Return the configured worker count, or the current one if `[workers] udp` is not set."""
     return config.workers.udp if "udp" in config.workers.model_fields_set else present
 
 
 def is_same_code(one: bytes, other: bytes) -> bool:
-    """Whether two policies are the same; marshal may write the same code in two ways."""
+    """Return True if two compiled policies are equal; their marshalled bytes may differ."""
     return bool(marshal.loads(one) == marshal.loads(other))
 
 
 def read_revision(running: Config, serving: bytes) -> ConfigRevision:
-    """The revision that the files describe now. Raises ConfigError with every mistake in them."""
+    """Load and validate the configuration and the policy; raise `ConfigError` with all errors."""
     config = load(running.path)
     if wrong := moved(fixed(running), config):
         raise ConfigError([f"{config.path}: {sentence}." for sentence in wrong])
     file = config.routing.script
     code = compile_script(file)
     script = run_script(code, file)
-    from workers.settings.script_lint import slips_of  # for a trial alone
+    from workers.settings.script_lint import slips_of  # only needed in the validation process
 
     slips = slips_of(code, script, file, config)
-    if slips and marshal.loads(code) == marshal.loads(serving):  # what serves may stay as it is
+    # an unchanged policy may keep its existing lint errors
+    if slips and marshal.loads(code) == marshal.loads(serving):
         known = slips_of(code, script, file, running)
         slips = [each for each in slips if each not in known]
     if slips:
@@ -197,7 +203,7 @@ def read_revision(running: Config, serving: bytes) -> ConfigRevision:
 
 
 def try_files(board: RevisionBoard, running: Config, serving: bytes, nice: int, said: int) -> int:
-    """Be the trial: leave the revision on the board, or write a line for each mistake."""
+    """Run the validation process: store the revision on the board, or report each error."""
     try:
         priority.run_when_idle(nice)
         signal.alarm(int(DEADLINE_S))

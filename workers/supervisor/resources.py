@@ -1,7 +1,7 @@
-"""What must outlive every child, and how a child gets its share of it.
+"""Sockets, files and pipes that must outlive every child, and how children inherit them.
 
-The supervisor opens everything once, before the first fork. A child keeps what belongs to it and
-closes the rest, so that a socket closed by the supervisor is closed indeed.
+The supervisor opens everything once, before the first fork. A child keeps its own descriptors and
+closes the rest, so that a socket closed by the supervisor is really closed.
 """
 
 from __future__ import annotations
@@ -43,14 +43,14 @@ from workers.tables.shared_files import Tables, open_tables
 from workers.tables.streams import STREAMS, StreamTables
 
 SUPERVISOR: Final = "supervisor"
-LOOKUPS_BYTES: Final = 1 << 20  # of questions that are on their way to the web servers
-ORDERS_BYTES: Final = 1 << 18  # of what operators want of the clusterer, and rows of its table
+LOOKUPS_BYTES: Final = 1 << 20  # mailbox size for HTTP queries
+ORDERS_BYTES: Final = 1 << 18  # mailbox size for the clusterer: operator commands and table rows
 _PID: Final = struct.Struct("=i")
 
 
 @dataclass(slots=True)
 class LogOutput:
-    """The way of all log lines: the page of levels, the children's pipe, the end of it."""
+    """The logging infrastructure: shared log levels, the children's pipe and the sink."""
 
     page: LogLevels
     pipe: LogPipe
@@ -59,17 +59,17 @@ class LogOutput:
 
     @classmethod
     def open(cls, config: Config) -> LogOutput:
-        """Everything that logging needs, as the configuration asks for it."""
+        """Open the log levels, pipe and sink as configured in `[log]`."""
         settings = config.log
         page, sink = LogLevels(settings.level), LogSink(settings.file)
         return cls(page, LogPipe(), sink, settings.format == "json")
 
     def supervisor_log(self) -> Log:
-        """The supervisor's log: it holds the end, so it needs no pipe."""
+        """Create the supervisor's logger, which writes directly to the sink."""
         return Log(LogStyle(SUPERVISOR, 0, self.json), self.page, self.sink.write)
 
     def child_log(self, slot: Slot, count_dropped: Callable[[], object]) -> Log:
-        """A child's log, through the pipe."""
+        """Create a child's logger, which writes to the pipe and counts dropped lines."""
 
         def write(line: bytes) -> bool:
             taken = self.pipe.write(line)
@@ -80,14 +80,14 @@ class LogOutput:
         return Log(LogStyle(slot.title, slot.row, self.json), self.page, write)
 
     def pass_on(self) -> None:
-        """Write what the children have said."""
+        """Copy the children's pending log lines from the pipe to the sink."""
         if lines := self.pipe.read():
             self.sink.write(lines)
 
 
 @dataclass(slots=True)
 class Resources:
-    """What the supervisor owns."""
+    """The sockets, shared tables, mailboxes and pipes that the supervisor owns."""
 
     config: Config
     log_output: LogOutput
@@ -101,16 +101,17 @@ class Resources:
     reader_eventfds: list[int]
     tables: Tables
     secret: bytes
-    life: tuple[int, int]  # a pipe nobody writes to: its end of file is the supervisor's end
-    nice: int  # what children run with once they are up
-    ready: tuple[int, int]  # a pipe into which a child that is up writes its process number
+    life: tuple[int, int]  # never written to: EOF tells the children that the supervisor is gone
+    nice: int  # nice value of children once they are ready
+    ready: tuple[int, int]  # pipe to which each child writes its PID when it is ready
     script: bytes  # the policy, compiled
-    board: RevisionBoard  # of revisions: what a reload offers
+    board: RevisionBoard  # shared state through which a reload offers a configuration revision
     manager: ServiceManager
     lineage: ProgramHistory = field(default_factory=ProgramHistory)
-    bell: int = field(default_factory=lambda: _eventfd())  # for every process of this program
+    # wakes all processes of this program version
+    bell: int = field(default_factory=lambda: _eventfd())
     _arrivals: bytearray = field(default_factory=lambda: bytearray(signals.AT_ONCE))
-    _unread: int = 0  # bytes of these
+    _unread: int = 0  # unprocessed bytes in `_arrivals`
 
     @classmethod
     def open(
@@ -120,7 +121,7 @@ class Resources:
         manager: ServiceManager,
         kept: dict[str, list[int]],
     ) -> Resources:
-        """Take the folder, the addresses and the files; an error is a sentence."""
+        """Lock the runtime directory, bind the sockets and open the shared files."""
         log = log_output.supervisor_log()
         script = compile_script(config.routing.script)
         prepare_folder(config.node.runtime_dir)
@@ -151,14 +152,18 @@ class Resources:
         )
 
     def open_slot(self, slot: Slot) -> None:
-        """Give a slot a fresh descriptor by which its child is told to stop."""
+        """Give a slot a new eventfd through which its child is told to stop."""
         old, slot.stop_fd = slot.stop_fd, -1
         if old >= 0:
             os.close(old)
         slot.stop_fd = _eventfd()
 
     def newly_up(self, found: set[int]) -> None:
-        """Add the processes that have said that they are up; what is read stays until it is."""
+        """Add the PIDs of children that have reported readiness to `found`.
+
+        Data read from the pipe stays buffered until it has been added, so an exception loses
+        nothing.
+        """
         more = True
         while more:
             if not self._unread:
@@ -172,7 +177,7 @@ class Resources:
             self._unread = 0
 
     def make_room(self, endpoints: Iterable[Endpoint], places: list[int]) -> None:
-        """Have sockets and files for workers in these places; raises SipherdError."""
+        """Open sockets and shared files for workers at these indexes; may raise `SipherdError`."""
         workers = self.config.workers
         for endpoint in endpoints:
             group = self.groups.get(endpoint)
@@ -185,7 +190,7 @@ class Resources:
             self.tables.open_place(place, self.config.node.runtime_dir, workers.inbox_bytes)
 
     def bind_sockets(self, workers: int) -> None:
-        """Give the sockets that were made for more workers their addresses, and calls their way."""
+        """Bind the sockets created for additional workers and update Call-ID steering."""
         for group in self.groups.values():
             try:
                 group.bind()
@@ -194,7 +199,7 @@ class Resources:
         steer(self.groups.values(), workers, self.log)
 
     def give_back(self, used: set[Endpoint]) -> None:
-        """Let go of the sockets that nobody reads or will read."""
+        """Close the sockets that no worker reads or will read."""
         for endpoint, group in list(self.groups.items()):
             if endpoint in used:
                 group.narrow()
@@ -204,7 +209,7 @@ class Resources:
                 del self.groups[endpoint]
 
     def enter_child(self, slot: Slot, siblings: list[Slot], generations: list[Generation]) -> Child:
-        """Become the child of `slot`: choose what to keep, close the rest."""
+        """Initialize a forked child: close what it does not need and return its `Child` context."""
         set_title(slot.title, self.config.path)
         signals.enter_child()
         faulthandler.enable(all_threads=False)
@@ -252,7 +257,7 @@ class Resources:
         )
 
     def take_over(self, revision: ConfigRevision) -> None:
-        """What the supervisor does by a new revision; children forked from now on have it."""
+        """Apply a new configuration revision in the supervisor; later forks inherit it."""
         old, new = self.config, revision.config
         self.config, self.script = new, revision.script
         if new.log.level != old.log.level:
@@ -260,25 +265,25 @@ class Resources:
         declare_pipes(self.tables.pipes, new)
 
     def wake_all(self) -> None:
-        """Let every process look around at once."""
+        """Wake every child process immediately."""
         add_to(self.bell)
         for place in self.tables.places.at_work():
             add_to(self.inbox_eventfds[place])
 
     def keep_sockets(self) -> None:
-        """Have the service manager keep the sockets, for a supervisor that comes after a kill."""
+        """Store the UDP sockets in systemd's descriptor store, to survive a supervisor crash."""
         for endpoint, group in self.groups.items():
             name = kept_name(endpoint)
-            self.manager.forget(name)  # what it may hold from before
+            self.manager.forget(name)  # drop any previously stored descriptors
             self.manager.keep(name, group.fds)
 
     def _child_is_up(self) -> None:
-        """Called in a child, once."""
+        """Restore normal priority and report readiness to the supervisor; called once per child."""
         priority.restore_priority(self.nice)
         os.write(self.ready[1], _PID.pack(os.getpid()))
 
     def _sockets(self, slot: Slot, generation: Generation, further: int) -> list[list[int]]:
-        """Per listener, the members of its group that the worker `further` on reads."""
+        """Return, per listener, the sockets read by the worker `further` positions after `slot`."""
         if not slot.generation or further >= len(generation.slots):
             return []
         reader = (slot.number + further) % len(generation.slots)
@@ -296,7 +301,10 @@ class Resources:
 def _predecessors(
     generation: Generation, generations: list[Generation]
 ) -> dict[int, tuple[int, ...]]:
-    """By place the workers before these: their number of each listener of these, or -1."""
+    """Map each older worker's index to its listener numbers for this generation's endpoints.
+
+    The number is -1 for an endpoint that the older worker does not have.
+    """
     found: dict[int, tuple[int, ...]] = {}
     for older in generations:
         if older.number < generation.number:

@@ -1,4 +1,4 @@
-"""What to do when a child ends: decided by how it ended and by what happened before."""
+"""Restart policy for child processes, based on how they exited and on recent failures."""
 
 from __future__ import annotations
 
@@ -9,8 +9,8 @@ from typing import Final
 from workers.runtime.child import BOOT_DEADLINE_S, ExitCode
 from workers.supervisor.slots import Exit, Slot
 
-FREE_FAILURES: Final = 5  # crashes within the window that are made good at once
-FREE_EARLY_KILLS: Final = 20  # kills from outside before it was up, likewise
+FREE_FAILURES: Final = 5  # crashes within the window that are restarted without delay
+FREE_EARLY_KILLS: Final = 20  # the same limit for external kills before the child was ready
 FAILURE_WINDOW_S: Final = 10.0
 FIRST_DELAY_S: Final = 0.1
 LONGEST_DELAY_S: Final = 30.0
@@ -18,19 +18,19 @@ LONGEST_DELAY_S: Final = 30.0
 
 @dataclass(frozen=True, slots=True)
 class Expected:
-    """Nothing to do: it was meant to end."""
+    """Restart decision: the exit was expected, so nothing is done."""
 
 
 @dataclass(frozen=True, slots=True)
 class Replace:
-    """Fork it again, now or after a while."""
+    """Restart decision: fork the child again after `after_s` seconds."""
 
     after_s: float
 
 
 @dataclass(frozen=True, slots=True)
 class GiveUp:
-    """Stop the whole server: `reason` is the sentence."""
+    """Restart decision: stop the whole server, logging `reason`."""
 
     reason: str
 
@@ -41,7 +41,7 @@ FROM_OUTSIDE: Final = {signal.SIGKILL, signal.SIGTERM}
 
 
 def decide(exit: Exit, slot: Slot, stopping: bool, now: float) -> Decision:
-    """What to do about the end of the process that was in `slot`."""
+    """Decide whether and when to restart the process that has exited from `slot`."""
     if stopping:
         return Expected()
     if not slot.ever_up and exit.code in _FATAL_AT_BOOT:
@@ -49,7 +49,7 @@ def decide(exit: Exit, slot: Slot, stopping: bool, now: float) -> Decision:
     if not slot.ever_up and slot.aborted_at is not None:
         return GiveUp(f"{slot.title} did not come up within {BOOT_DEADLINE_S:.0f} s")
     if _is_other_peoples_doing(exit, slot) and slot.up_at is not None:
-        return Replace(0.0)  # it says nothing about the next one
+        return Replace(0.0)  # an external kill does not suggest that the next process will fail
     recent = 1 + sum(1 for at in slot.failures if now - at <= FAILURE_WINDOW_S)
     if not slot.ever_up and recent > FREE_FAILURES:
         return GiveUp(f"{slot.title} ended {recent} times before it was up: {exit}")
@@ -60,25 +60,25 @@ def decide(exit: Exit, slot: Slot, stopping: bool, now: float) -> Decision:
 
 
 def _is_other_peoples_doing(exit: Exit, slot: Slot) -> bool:
-    """Whether somebody ended it from outside; what we kill ourselves for hanging does not count."""
+    """Return True if the process was killed externally, not by the supervisor for hanging."""
     return exit.signal in FROM_OUTSIDE and slot.aborted_at is None
 
 
 def _free_failures(exit: Exit, slot: Slot) -> int:
-    """How many ends within the window are made good at once."""
+    """Return how many exits within the failure window are restarted without delay."""
     if _is_other_peoples_doing(exit, slot):
-        return FREE_EARLY_KILLS  # bounded, for the kernel may be killing it for its memory
+        return FREE_EARLY_KILLS  # limited, because it may be the OOM killer
     return FREE_FAILURES if slot.up_at is not None else 1
 
 
 def note_failure(exit: Exit, slot: Slot, now: float) -> None:
-    """Remember the end of a process that nobody asked for, for the next decision."""
+    """Record an unexpected exit in the slot's failure history, for later restart decisions."""
     if slot.up_at is None or not _is_other_peoples_doing(exit, slot):
         slot.failures.append(now)
 
 
 def _streak(slot: Slot, now: float) -> int:
-    """How many failures follow each other without a good while between them; this one counts."""
+    """Count consecutive failures, including this one, without a long quiet period between."""
     streak, later = 1, now
     for at in reversed(slot.failures):
         if later - at > FAILURE_WINDOW_S + LONGEST_DELAY_S:

@@ -1,8 +1,8 @@
-"""Signals: blocked from before the first fork on, waited for in one place, read as data.
+"""Signal handling: blocked before the first fork and read from a signalfd in one place.
 
-There is no handler that could run at a bad moment. The supervisor keeps the signals blocked and
-reads them from a signalfd in its poll; a child inherits the mask, so a signal that comes between
-the fork and `enter_child` stays pending until the child has chosen what it means.
+No handler can run at a bad moment. The supervisor keeps the signals blocked and polls the signalfd.
+A child inherits the mask, so a signal that arrives between the fork and `enter_child` stays pending
+until the child has set its dispositions.
 """
 
 from __future__ import annotations
@@ -25,18 +25,18 @@ FEWER: Final = frozenset({signal.SIGTTOU})
 UPGRADE: Final = frozenset({signal.SIGUSR2})
 COMMANDS: Final = STOP | QUIT | RELOAD | REOPEN | MORE | FEWER | UPGRADE
 WAITED_FOR: Final = COMMANDS | {signal.SIGCHLD}
-# A child is told to stop by its stop_fd alone: what a terminal or an init system sends to the
-# whole group must not end a worker that the supervisor wants to end gracefully.
+# A child is stopped only through its stop_fd: signals that a terminal or init system sends to the
+# whole process group must not kill a worker that the supervisor wants to stop gracefully.
 IGNORED_BY_CHILDREN: Final = COMMANDS
 
-# Makes a child write where it is, and go on: no timer of ours uses it.
+# Makes a child dump its stack and continue; no sipherd timer uses this signal.
 TRACE: Final = signal.SIGVTALRM
 
 _libc = ctypes.CDLL(None, use_errno=True)
 _SIGSET_BYTES: Final = 128
 _SIGINFO_BYTES: Final = 128
-# To be read at once of what will not come again: the interpreter has the numbers up to this one,
-# and would have to make room for a greater one when it is too late to go back.
+# Bytes to read at once from a source that cannot be reread. CPython caches integers up to 256; a
+# larger result would need an allocation, which could fail after the data has been consumed.
 AT_ONCE: Final = 256
 _PR_SET_PDEATHSIG: Final = 1
 
@@ -47,7 +47,7 @@ def block() -> None:
 
 
 def enter_child() -> None:
-    """Choose what signals mean in a child, then let them in."""
+    """Set a child's signal dispositions, then unblock the signals."""
     for number in IGNORED_BY_CHILDREN:
         signal.signal(number, signal.SIG_IGN)
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)
@@ -55,9 +55,9 @@ def enter_child() -> None:
 
 
 def die_with_parent(parent: int) -> None:
-    """Be killed by the kernel when process `parent` ends: no orphan keeps a socket."""
+    """Ask the kernel to kill this process when `parent` exits, so no orphan keeps a socket."""
     _libc.prctl(_PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
-    if os.getppid() != parent:  # it ended before the request
+    if os.getppid() != parent:  # the parent exited before the prctl call
         os.kill(os.getpid(), signal.SIGKILL)
 
 
@@ -74,7 +74,7 @@ def _signal_fd(numbers: Iterable[int]) -> int:
 
 
 class SupervisorWait:
-    """The one place where the supervisor waits: for signals, for readable files, for a deadline."""
+    """The supervisor's only wait point: polls for signals and readable files, with a timeout."""
 
     def __init__(self) -> None:
         self.signal_fd = _signal_fd(WAITED_FOR)
@@ -91,7 +91,7 @@ class SupervisorWait:
         self._poll.register(fd, select.POLLIN)
 
     def wait(self, timeout_s: float | None, found: deque[int]) -> None:
-        """Wait until something happens; the signals that came are appended to `found`."""
+        """Wait for an event or the timeout, and append any received signals to `found`."""
         events = self._poll.poll(None if timeout_s is None else max(0, timeout_s * 1_000))
         for fd, _ in events:
             if reader := self._readers.get(fd):
@@ -99,7 +99,7 @@ class SupervisorWait:
         self._take_signals(found)
 
     def _take_signals(self, found: deque[int]) -> None:
-        """What is read stays in the buffer until it is known what it was."""
+        """Drain the signalfd into `found`; data stays buffered until decoded, so none is lost."""
         while True:
             if not self._filled:
                 try:

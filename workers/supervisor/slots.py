@@ -1,4 +1,4 @@
-"""What the supervisor knows of each child and of each generation of workers."""
+"""The supervisor's records of each child process and each generation of workers."""
 
 from __future__ import annotations
 
@@ -14,48 +14,48 @@ from workers.settings.value_types import Endpoint
 
 @dataclass(slots=True)
 class Slot:
-    """One child's place: it stays when the process in it changes."""
+    """State of one child process position; it persists across restarts of the process."""
 
     spec: ChildSpec
     index: int
     row: int
-    image: int = 0  # the number of the program that it runs
+    image: int = 0  # number of the program version that it runs
     pid: int = 0
     stop_fd: int = -1
     started_at: float = 0.0
-    up_at: float | None = None  # since when it beats
+    up_at: float | None = None  # time of its first heartbeat
     ever_up: bool = False
     heartbeat: int = 0
     heartbeat_at: float = 0.0
-    generation: int = 0  # of workers; 0: it is none
+    generation: int = 0  # worker generation; 0 if it is not a worker
     number: int = 0  # within its generation
-    leaving: bool = False  # it is meant to end
-    found_slow: bool = False  # and said so, since it last gave a sign of life
+    leaving: bool = False  # it is expected to exit
+    found_slow: bool = False  # already reported as slow since its last heartbeat
     aborted_at: float | None = None
     respawn_at: float | None = None
-    ends_by: float | None = None  # asked to make room for its successor; killed then
+    ends_by: float | None = None  # deadline to exit for its successor; it is killed after that
     failures: deque[float] = field(default_factory=lambda: deque(maxlen=64))
 
     @property
     def role(self) -> str:
-        """What kind of process it is."""
+        """The role of the process in this slot, such as "udp worker"."""
         return self.spec.role
 
     @property
     def is_failing(self) -> bool:
-        """Whether its last process has failed and the next one has to wait."""
+        """True if the slot's last process failed and its restart is being delayed."""
         failed = len(self.failures) > 0 and self.failures[-1] >= self.started_at
         return failed and self.respawn_at is not None
 
     @property
     def title(self) -> str:
-        """How process lists name it."""
+        """The process title, as shown by `ps`."""
         return self.spec.title(self.index)
 
 
 @dataclass(frozen=True, slots=True)
 class Exit:
-    """How a process ended: by `code`, or by `signal`."""
+    """Exit status of a process: an exit `code` or a terminating `signal`."""
 
     pid: int
     code: int | None
@@ -79,36 +79,36 @@ FOREVER: Final = float("inf")
 
 
 class GenerationStep(enum.Enum):
-    """What becomes of a generation."""
+    """Lifecycle state of a worker generation."""
 
-    PREPARING = "preparing"  # its workers come up, beside those that serve
-    TAKING_OVER = "taking over"  # those that serve are handing over to it
+    PREPARING = "preparing"  # its workers start alongside the serving ones
+    TAKING_OVER = "taking over"  # the serving workers are handing over to it
     SERVING = "serving"
-    DRAINING = "draining"  # it has handed over, and has calls under way
-    CLOSING = "closing"  # it is being forgotten by everybody else
-    LEAVING = "leaving"  # its processes end
+    DRAINING = "draining"  # it has handed over and still has calls in progress
+    CLOSING = "closing"  # the other processes stop sending to it
+    LEAVING = "leaving"  # its processes are exiting
 
 
 @dataclass(slots=True)
 class Generation:
-    """Workers that began together; `endpoints` in the order of their listener numbers."""
+    """Workers that were started together; `endpoints` is in listener number order."""
 
     number: int
     endpoints: tuple[Endpoint, ...]
     slots: list[Slot]
     step: GenerationStep
     deadline: float = FOREVER
-    version: int = 0  # that has to have been seen before the next step
+    version: int = 0  # worker table version that all must see before the next step
 
     @property
     def living(self) -> list[Slot]:
-        """The slots in which there is a process."""
+        """The slots that currently have a running process."""
         return [slot for slot in self.slots if slot.pid]
 
 
 @dataclass(frozen=True, slots=True)
 class Children:
-    """All children, and the generations of those that are workers; the one that serves last."""
+    """All child process slots, and the worker generations with the serving one last."""
 
     slots: list[Slot]
     generations: list[Generation]

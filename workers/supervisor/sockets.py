@@ -1,8 +1,8 @@
-"""The sockets: bound once, by the supervisor, as SO_REUSEPORT groups with a member per worker.
+"""UDP sockets: bound once by the supervisor, as SO_REUSEPORT groups with one per worker.
 
-They outlive every worker. A worker that is killed leaves its queue in its member of the group, and
-the worker that replaces it reads on there. A group grows with the number of workers and never
-shrinks, for with a member its queue would go: then a worker reads several.
+They outlive every worker. A killed worker's receive queue stays in its socket, and its replacement
+continues reading there. A group grows with the worker count but never shrinks, because closing a
+socket would lose its queue; a worker then reads several.
 """
 
 from __future__ import annotations
@@ -24,10 +24,10 @@ SO_RCVBUFFORCE: Final = 33
 
 @dataclass(slots=True)
 class SocketGroup:
-    """The sockets of one listener, at least one per worker, and the buffer the kernel granted.
+    """The SO_REUSEPORT sockets of one listener and the receive buffer size granted.
 
-    The first `bound` of them have their address. Who takes a place before somebody reads there
-    would have its share of the datagrams wait, so the others get theirs when that begins.
+    There is at least one per worker. Only the first `bound` are bound: a bound socket gets its
+    share of the datagrams, so the others are bound when a worker starts reading them.
     """
 
     endpoint: Endpoint
@@ -36,7 +36,7 @@ class SocketGroup:
     bound: int
 
     def widen(self, count: int) -> None:
-        """Have at least `count` sockets."""
+        """Create unbound sockets until the group has at least `count`."""
         try:
             while len(self.fds) < count:
                 self.fds.append(_member(self.endpoint, self.receive_buffer).detach())
@@ -44,7 +44,7 @@ class SocketGroup:
             raise SocketError(why_refused(f"udp {self.endpoint}", error)) from None
 
     def bind(self) -> None:
-        """Give all their address."""
+        """Bind the sockets that are not bound yet."""
         for fd in self.fds[self.bound :]:
             member = socket.socket(fileno=fd)
             try:
@@ -54,18 +54,18 @@ class SocketGroup:
             self.bound += 1
 
     def narrow(self) -> None:
-        """Let go of the sockets without an address."""
+        """Close the sockets that were never bound."""
         while len(self.fds) > self.bound:
             os.close(self.fds.pop())
 
     def close(self) -> None:
-        """Let go of all."""
+        """Close all sockets of the group."""
         while self.fds:
             os.close(self.fds.pop())
 
 
 def open_group(endpoint: Endpoint, count: int, receive_buffer: int, kept: list[int]) -> SocketGroup:
-    """At least `count` sockets of an endpoint; first those that were kept, with their queues."""
+    """Open at least `count` sockets for an endpoint, reusing the `kept` ones and their queues."""
     opened: list[socket.socket] = []
     try:
         for fd in kept:
@@ -83,7 +83,7 @@ def open_group(endpoint: Endpoint, count: int, receive_buffer: int, kept: list[i
 
 
 def adopt_group(endpoint: Endpoint, fds: Sequence[int]) -> SocketGroup:
-    """The group that another program had opened."""
+    """Build a `SocketGroup` from descriptors inherited in an upgrade."""
     granted = 0
     for fd in fds:
         with _taken_over(os.dup(fd), endpoint) as member:
@@ -92,7 +92,7 @@ def adopt_group(endpoint: Endpoint, fds: Sequence[int]) -> SocketGroup:
 
 
 def _taken_over(fd: int, endpoint: Endpoint) -> socket.socket:
-    """A socket that was handed down, if it is what its name says."""
+    """Wrap an inherited descriptor; raise `SocketError` unless it is bound to `endpoint`."""
     member = socket.socket(fileno=fd)
     wanted = endpoint.host, endpoint.port
     if member.type == socket.SOCK_DGRAM and member.getsockname()[:2] == wanted:
@@ -103,16 +103,16 @@ def _taken_over(fd: int, endpoint: Endpoint) -> socket.socket:
 
 
 def is_reachable(endpoints: Sequence[Endpoint]) -> bool:
-    """Whether this machine has an address by which others reach it: one may have moved away.
+    """Return True if this machine still has one of the listening addresses.
 
-    Loopback counts only for who listens nowhere else.
+    A virtual IP may have moved to another node. Loopback counts only if there is no other address.
     """
     hosts = {each.host for each in endpoints}
     return any(map(is_here, hosts - {"127.0.0.1", "::1"} or hosts))
 
 
 def is_here(host: str) -> bool:
-    """Whether this machine has an address, or may act as if it had (`ip_nonlocal_bind`)."""
+    """Return True if this machine has an address or may bind to it (`ip_nonlocal_bind`)."""
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     try:
         with socket.socket(family, socket.SOCK_DGRAM) as probe:
@@ -123,12 +123,12 @@ def is_here(host: str) -> bool:
 
 
 def kept_name(endpoint: Endpoint) -> str:
-    """What a group is called where it is kept: a service manager's names have no colons."""
+    """Return a socket group's name in systemd's descriptor store, which allows no colons."""
     return f"udp-{endpoint.host.replace(':', '.')}-{endpoint.port}"
 
 
 def _refuse_if_taken(endpoint: Endpoint) -> None:
-    """Fail where anybody holds the address, even another group that we could join by mistake."""
+    """Raise OSError if the address is in use, even by an SO_REUSEPORT group we could join."""
     with socket_for(endpoint, socket.SOCK_DGRAM) as probe:
         probe.bind((endpoint.host, endpoint.port))
 
@@ -144,7 +144,7 @@ def _open(endpoint: Endpoint, receive_buffer: int) -> socket.socket:
 
 
 def _member(endpoint: Endpoint, receive_buffer: int) -> socket.socket:
-    """A socket that may share an address, without one yet."""
+    """Create an unbound, non-blocking UDP socket with SO_REUSEPORT."""
     member = socket_for(endpoint, socket.SOCK_DGRAM)
     member.setblocking(False)
     member.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)

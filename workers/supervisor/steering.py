@@ -1,9 +1,9 @@
-"""The kernel gives a message to the worker that owns its call, so that nobody has to hand it over.
+"""Call-ID steering: the kernel delivers each datagram to the worker that owns its call.
 
-A classic BPF program on the sockets of a listener, which needs no privilege, finds the Call-ID and
-hashes it as `call_id_hash` does. What it does not recognise, such as a Call-ID by its short name,
-goes to whom the kernel chooses by the sender's address, and from there through an inbox (R3). So
-does what stands alone, REGISTER and OPTIONS: any worker answers that.
+An unprivileged classic BPF program on a listener's sockets finds the Call-ID and hashes it as
+`call_id_hash` does. Messages it cannot parse, such as those with the compact header form, go to a
+worker chosen by source address and from there through an inbox (R3). REGISTER and OPTIONS are not
+steered either, because any worker can handle them.
 """
 
 from __future__ import annotations
@@ -20,34 +20,34 @@ if TYPE_CHECKING:
     from workers.runtime.logs import Log
     from workers.supervisor.sockets import SocketGroup
 
-Line = tuple[int, int | str, int, int | str] | str  # an instruction, or the name of a place
+Line = tuple[int, int | str, int, int | str] | str  # an instruction or a label
 
 
 class Reach(NamedTuple):
-    """How far a program looks, in bytes; the kernel bounds its length."""
+    """Search limits of the BPF program in bytes; the kernel limits the program's length."""
 
-    first: int  # of the message; proxies before us put their Via and Record-Route first
-    second: int  # behind what only begins like the name: "Caller", Call-Info
-    call_id: int  # with what ends it
+    first: int  # from the start; upstream proxies put their Via and Record-Route first
+    second: int  # after a partial match of the name, such as "Caller" or Call-Info
+    call_id: int  # length of the Call-ID, including its terminator
 
 
 REACHES: Final = (Reach(1_024, 512, 96), Reach(576, 128, 56))  # Linux before 6.7 takes the second
 NAME: Final = b"\r\nCall-ID: "
-BEFORE: Final = 64  # bytes of a first line and the Via below it
-STRIDE: Final = 8  # of any eight places in a row one shows four letters of the name
+BEFORE: Final = 64  # bytes skipped: the start line and the first Via
+STRIDE: Final = 8  # one of any 8 consecutive offsets has four bytes of the header name
 BLOCK: Final = 8 * STRIDE
 WORD: Final = 4
-HASH, BEGIN, LETTERS = range(3)  # cells
-NOBODY: Final = 0xFFFF_FFFF  # is no member of the group: the kernel chooses
+HASH, BEGIN, LETTERS = range(3)  # BPF scratch memory cells
+NOBODY: Final = 0xFFFF_FFFF  # not a valid socket index, so the kernel chooses
 
 CHOOSE: Final = (bpf.RETURN, 0, 0, NOBODY)
 WORDS: Final = tuple(bpf.word(NAME[at : at + WORD]) for at in range(STRIDE))
 
 
 def program(workers: int, reach: Reach = REACHES[0]) -> list[bpf.Instruction]:
-    """Returns the number of the worker that owns the call."""
+    """Build the BPF program that returns the index of the worker that owns the call."""
     if workers == 1:
-        return [CHOOSE]  # there is nothing to find out
+        return [CHOOSE]  # only one worker to choose from
     code: list[Line] = [(bpf.LOAD_LENGTH, 0, 0, 0), (bpf.JUMP_IF_AT_LEAST, 1, 0, BEFORE)]
     code += [CHOOSE, (bpf.LOAD, 0, 0, 0)]
     for alone in (b"REGI", b"OPTI"):
@@ -61,23 +61,23 @@ def program(workers: int, reach: Reach = REACHES[0]) -> list[bpf.Instruction]:
 
 
 def _search(name: str, bytes_long: int) -> list[Line]:
-    """Move the index on until it is at four letters of the name."""
+    """Emit code that advances the index register to four bytes of the header name."""
     code: list[Line] = []
     for block in range(bytes_long // BLOCK):
         code += [(bpf.LOAD_LENGTH, 0, 0, 0), (bpf.SUBTRACT_INDEX, 0, 0, 0)]
-        enough = STRIDE + BLOCK + len(NAME)  # who reads behind the end returns 0
+        enough = STRIDE + BLOCK + len(NAME)  # a load past the end makes the program return 0
         code += [(bpf.JUMP_IF_AT_LEAST, 1, 0, enough), CHOOSE]
         found = f"{name} {block}"
         for _ in range(BLOCK // STRIDE):
             code += [*_move(STRIDE), (bpf.LOAD_AT_INDEX, 0, 0, 0)]
             code += [(bpf.JUMP_IF_EQUAL, found, 0, each) for each in WORDS]
-        # jumps that ask may go no further than 255 instructions
+        # conditional jumps reach at most 255 instructions
         code += [(bpf.JUMP, 0, 0, 1), found, (bpf.JUMP, 0, 0, name)]
     return [*code, CHOOSE, name]
 
 
 def _move(by: int) -> list[Line]:
-    """Move the index."""
+    """Emit code that adds `by` to the index register."""
     return [
         (bpf.LOAD_NUMBER, 0, 0, by & 0xFFFF_FFFF),
         (bpf.ADD_INDEX, 0, 0, 0),
@@ -86,7 +86,7 @@ def _move(by: int) -> list[Line]:
 
 
 def _compare() -> list[Line]:
-    """Move the index to where the name begins, and hash what follows if it is all there."""
+    """Emit code that moves to the start of the header name and jumps to "hash" if it matches."""
     code: list[Line] = []
     for at, each in enumerate(WORDS):
         others = 5 * (len(WORDS) - at - 1)
@@ -99,7 +99,7 @@ def _compare() -> list[Line]:
 
 
 def _hash(longest: int) -> list[Line]:
-    """Hash what stands behind the name, up to a space or the end of the line."""
+    """Emit code that hashes the Call-ID value, up to a space or the end of the line."""
     code: list[Line] = [(bpf.STORE_INDEX, 0, 0, BEGIN), (bpf.SET_INDEX, 0, 0, FNV_OFFSET)]
     for at in range(0, longest, WORD):
         code += [(bpf.STORE_INDEX, 0, 0, HASH), (bpf.LOAD_INDEX, 0, 0, BEGIN)]
@@ -114,7 +114,7 @@ def _hash(longest: int) -> list[Line]:
 
 
 def _linked(code: Sequence[Line]) -> list[bpf.Instruction]:
-    """The instructions, with distances in place of names."""
+    """Resolve labels into relative jump offsets and return the instructions."""
     places: dict[str, int] = {}
     plain: list[tuple[int, int | str, int, int | str]] = []
     for line in code:
@@ -133,16 +133,16 @@ def _linked(code: Sequence[Line]) -> list[bpf.Instruction]:
 
 
 def steer(groups: Iterable[SocketGroup], workers: int, log: Log) -> None:
-    """Let the kernel know that so many workers read these sockets, each those of its number."""
+    """Attach the Call-ID steering program for `workers` workers to each socket group."""
     for group in groups:
         try:
             _attach(group.fds[0], workers)
-        except OSError as error:  # the workers hand over what is not theirs
+        except OSError as error:  # workers then pass on the messages they do not own
             log.warning("the kernel does not steer calls", reason=error.strerror)
 
 
 def _attach(fd: int, workers: int) -> None:
-    """The program that reaches furthest of those that the kernel has room for."""
+    """Attach the steering program with the largest search limits that the kernel accepts."""
     for reach in REACHES:
         try:
             bpf.attach_program(fd, bpf.SO_ATTACH_REUSEPORT_CBPF, program(workers, reach))

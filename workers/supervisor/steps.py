@@ -1,4 +1,4 @@
-"""How a change of a running server is written: as a procedure that yields what it waits for."""
+"""Reloads and upgrades are generators that yield the conditions they wait for."""
 
 from __future__ import annotations
 
@@ -13,14 +13,15 @@ T = TypeVar("T")
 
 @dataclass(frozen=True, slots=True)
 class Until:
-    """Something to wait for; the procedure goes on with whether it came in time.
+    """A condition that a generator waits for; it is resumed with True, or False on timeout.
 
-    `holds` is asked again where it has failed. So what must not stop half-way stands there.
+    `holds` is called again if it raises, so it is also the place for work that must not stop
+    halfway.
     """
 
     holds: Callable[[], bool]
     within_s: float = FOREVER
-    look_s: float = FOREVER  # how often to ask, if nothing wakes the supervisor
+    look_s: float = FOREVER  # polling interval if nothing else wakes the supervisor
 
 
 Steps = Generator[Until, bool, T]

@@ -1,4 +1,4 @@
-"""What the supervisor asks of the operating system, so that tests can give it another one."""
+"""The supervisor's interface to the operating system, replaceable in tests."""
 
 from __future__ import annotations
 
@@ -16,25 +16,25 @@ from workers.supervisor import signals
 from workers.supervisor.slots import Exit
 from workers.system import priority
 
-# What a refusal of the system is raised as; for want of memory the interpreter itself may fail.
+# Exceptions that mean a resource shortage; without memory the interpreter itself may fail.
 REFUSED: Final = (OSError, MemoryError, SystemError)
 _FAILED: Final = int(ExitCode.CRASHED)
 
 
 class System(Protocol):
-    """What the supervisor asks of the operating system; tests put a simulation here."""
+    """Operating system calls that the supervisor needs; tests substitute a simulation."""
 
     def now(self) -> float:
-        """Monotonic seconds."""
+        """Return the monotonic time in seconds."""
 
     def fork(self, child: Callable[[], int]) -> int:
-        """Have a new process run `child` and end with the status that it gives; its number."""
+        """Fork a process that runs `child` and exits with its result; return the PID."""
 
     def kill(self, pid: int, number: int) -> None:
         """Send a signal; a process that is gone already is no error."""
 
     def hurry(self, pid: int) -> None:
-        """A child that has stepped back for others gets its share of the processors."""
+        """Return a child that runs at idle priority to normal scheduling."""
 
     def reap(self, ended: deque[Exit]) -> None:
         """Append every child that has ended since the last call."""
@@ -44,7 +44,7 @@ class System(Protocol):
 
 
 class RealSystem:
-    """The operating system itself."""
+    """The `System` implementation that makes real system calls."""
 
     def __init__(self, waiter: signals.SupervisorWait) -> None:
         self.wait = waiter.wait
@@ -52,10 +52,10 @@ class RealSystem:
         self.hurry = priority.run_normally
 
     def fork(self, child: Callable[[], int]) -> int:
-        """Have a new process run `child`; its number. It ends with this one.
+        """Fork a process that runs `child` and dies with its parent; return the PID.
 
-        The new one waits until its number is known here: a fork may have been made when there is
-        no memory for what it gives, and then nobody would know of the process.
+        The child waits until the parent has its PID: the fork may succeed with no memory left for
+        the return value, which would leave an unknown process running.
         """
         known, tell = os.pipe2(os.O_CLOEXEC)
         parent, pid, status = os.getpid(), -1, _FAILED
@@ -68,7 +68,7 @@ class RealSystem:
                 status = _run_if_known(known, child, parent)
         finally:
             if pid == 0:
-                os._exit(status)  # whatever was raised: nothing may unwind into the parent's frames
+                os._exit(status)  # on any exception too: never unwind into the parent's frames
             os.close(known)
             os.close(tell)
         return pid
@@ -91,7 +91,7 @@ class RealSystem:
                 ended.append(Exit(found.si_pid, found.si_status))
             else:
                 ended.append(Exit(found.si_pid, None, found.si_status))
-            os.waitpid(found.si_pid, os.WNOHANG)  # only now: who is reaped has been noted
+            os.waitpid(found.si_pid, os.WNOHANG)  # reap only after the exit has been recorded
 
 
 def _run_if_known(known: int, child: Callable[[], int], parent: int) -> int:
@@ -108,7 +108,7 @@ def _run_if_known(known: int, child: Callable[[], int], parent: int) -> int:
 
 
 def reason_of(error: Exception) -> str:
-    """Why something cannot be, or what the system has refused, in its own words."""
+    """Return a short human-readable reason for a `SipherdError` or a system error."""
     if isinstance(error, SipherdError):
         return str(error)
     if isinstance(error, OSError):

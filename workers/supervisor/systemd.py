@@ -1,7 +1,7 @@
-"""What is told to the service manager (systemd's sd_notify), and what it hands down.
+"""systemd integration: sd_notify messages and the file descriptor store.
 
-Told: ready, reloading, stopping, alive. Handed down: the sockets that a supervisor which was
-killed had given it to keep, with the datagrams that have come since.
+The supervisor reports ready, reloading, stopping and watchdog pings. After it was killed, systemd
+passes the stored sockets to its successor, with the datagrams that have arrived since.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ MOST_FDS: Final = 253  # in one message: the kernel's SCM_MAX_FD
 
 
 class ServiceManager:
-    """The way to the service manager; without one it swallows everything."""
+    """Client for systemd's sd_notify socket; does nothing when not run under systemd."""
 
     def __init__(self, address: str = "", watchdog_s: float = 0.0) -> None:
         self.environment = (
@@ -42,34 +42,34 @@ class ServiceManager:
 
     @classmethod
     def from_environment(cls, environment: MutableMapping[str, str]) -> ServiceManager:
-        """As the service manager has told us by the environment, which children need not see."""
+        """Create the client from systemd's environment variables, and hide them from children."""
         address = environment.pop("NOTIFY_SOCKET", "")
         watched = environment.pop("WATCHDOG_PID", "") in ("", str(os.getpid()))
         period = environment.pop("WATCHDOG_USEC", "0")
         return cls(address, int(period) / 1e6 if watched and period.isdigit() else 0.0)
 
     def ready(self, status: str) -> None:
-        """Everything is up; also: it is again, after reloading()."""
+        """Send READY=1 with a status text, after start-up or after a reload."""
         self._tell(f"READY=1\nSTATUS={status}")
 
     def says(self, status: str) -> None:
-        """What is going on, for who asks."""
+        """Send the status text that `systemctl status` shows."""
         self._tell(f"STATUS={status}")
 
     def reloading(self) -> None:
-        """A reload has begun."""
+        """Notify systemd that a reload has started."""
         self._tell(f"RELOADING=1\nMONOTONIC_USEC={time.monotonic_ns() // 1_000}")
 
     def stopping(self) -> None:
-        """The end has begun."""
+        """Notify systemd that shutdown has started."""
         self._tell("STOPPING=1")
 
     def alive(self) -> None:
-        """All processes give signs of life."""
+        """Ping the systemd watchdog."""
         self._tell("WATCHDOG=1")
 
     def keep(self, name: str, fds: list[int]) -> None:
-        """Keep these for whoever comes after us."""
+        """Put descriptors into systemd's descriptor store, so the next supervisor inherits them."""
         for start in range(0, len(fds), MOST_FDS):
             rights = array.array("i", fds[start : start + MOST_FDS])
             self._tell(
@@ -77,17 +77,17 @@ class ServiceManager:
             )
 
     def forget(self, name: str) -> None:
-        """What was kept under this name is needed no more."""
+        """Remove the descriptors with this name from systemd's descriptor store."""
         self._tell(f"FDSTOREREMOVE=1\nFDNAME={name}")
 
     def _tell(self, text: str, ancillary: list[tuple[int, int, array.array[int]]] = []) -> None:  # noqa: B006
         if self._socket is not None:
-            with contextlib.suppress(OSError):  # it is too busy, or gone: nobody to tell
+            with contextlib.suppress(OSError):  # systemd is busy or gone; nothing can be done
                 self._socket.sendmsg([text.encode()], ancillary)
 
 
 def handed_down(environment: MutableMapping[str, str]) -> dict[str, list[int]]:
-    """The descriptors that the service manager has kept, by name; this process's from now on."""
+    """Take ownership of the descriptors passed by systemd and return them by name."""
     pid, count = environment.pop("LISTEN_PID", ""), environment.pop("LISTEN_FDS", "")
     names = environment.pop("LISTEN_FDNAMES", "").split(":")
     found: dict[str, list[int]] = {}
@@ -101,7 +101,7 @@ def handed_down(environment: MutableMapping[str, str]) -> dict[str, list[int]]:
 
 
 def let_go(fds: Mapping[str, list[int]]) -> None:
-    """Close what was handed down and is not wanted."""
+    """Close the descriptors passed by systemd that are not needed."""
     for each in fds.values():
         for fd in each:
             os.close(fd)

@@ -1,8 +1,8 @@
-"""Upgrade (SIGUSR2): another version of the program takes over, process by process.
+"""Live upgrade (SIGUSR2): a new program version takes over, process by process.
 
-It is tried first, in a process of its own that has everything it would be handed. What passes takes
-the supervisor's place by exec, goes on with sockets, files and children, and replaces the children
-by its own. Until all of them are up, everything can be given back to the program before.
+The new version first does a dry run in a separate process with the full hand-over state. If that
+passes, it replaces the supervisor by exec, inherits sockets, files and children, and replaces the
+children with its own. Until all of them are ready, the upgrade can be rolled back.
 """
 
 from __future__ import annotations
@@ -36,14 +36,14 @@ if TYPE_CHECKING:
     from workers.supervisor.generations import Generations
     from workers.supervisor.resources import Resources
 
-TRIAL_S: Final = 120.0  # on a busy machine it takes long
-RETURN_TRIAL_S: Final = 600.0  # there is no other way to go on
+TRIAL_S: Final = 120.0  # dry run timeout; it can be slow on a busy machine
+RETURN_TRIAL_S: Final = 600.0  # generous, because there is no alternative to the rollback
 SENTENCE: Final = 600
 
 
 @dataclass(frozen=True, slots=True)
 class Upgrade:
-    """What an upgrade does: the program before until the exec, the one that comes from there on."""
+    """The upgrade procedure: run by the old version until exec, then by the new version."""
 
     resources: Resources
     generations: Generations
@@ -51,10 +51,10 @@ class Upgrade:
     trial: Trial
     is_reload_asked: Callable[[], bool]
 
-    # -- the program before ------------------------------------------------------------------------
+    # -- the old version ---------------------------------------------------------------------------
 
     def steps(self) -> Steps[None]:
-        """Try the program that is found now, and become it."""
+        """Dry-run the currently installed program version, then exec it."""
         held, log = self.resources, self.resources.log
         try:
             version = yield from self._try(held.lineage.command, self._state(), TRIAL_S)
@@ -65,7 +65,7 @@ class Upgrade:
             self._count(counters.UPGRADES_REFUSED)
 
     def _try(self, program: Program, state: UpgradeState, limit_s: float) -> Steps[str]:
-        """The version of a program that can take over. Raises SipherdError where it cannot."""
+        """Dry-run a program's takeover and return its version; raise `SipherdError` on failure."""
         exit, lines = yield from self.trial.run(partial(be_program, program, state), limit_s)
         return version_said(exit, lines)
 
@@ -73,10 +73,10 @@ class Upgrade:
         staying = [*self.generations.leaving, self.generations.serving]
         return state_of(self.resources, Children(self.slots, staying), self.is_reload_asked())
 
-    # -- the program that comes --------------------------------------------------------------------
+    # -- the new version ---------------------------------------------------------------------------
 
     def finish(self) -> Steps[None]:
-        """Replace the children of the program before; where one fails, give everything back."""
+        """Replace the previous version's children; roll back the upgrade if one fails to start."""
         held, lineage = self.resources, self.resources.lineage
         if lineage.came is None:
             return
@@ -97,13 +97,14 @@ class Upgrade:
         lineage.came = None
         if before is not None:
             os.close(before.area)
-            end_permission()  # the program before, which may have needed it, is gone for good
+            end_permission()  # the previous version, which may have needed it, cannot return
             held.manager.ready(f"running, version {VERSION}")
 
     def _renew_all(self) -> Steps[None]:
-        """Kinds of process that the program before has not come first, for they replace nothing.
+        """Replace all children with processes of this version.
 
-        Then come the workers, as a generation, and then the others, one after the other.
+        Roles that are new in this version start first, because they replace nothing. Then come the
+        workers, as one generation, and then the other children one at a time.
         """
         while left := [slot for slot in self.slots if not self._is_done(slot)]:
             slot = min(left, key=lambda slot: (not self._is_ours(slot), not slot.generation))
@@ -116,17 +117,17 @@ class Upgrade:
         return slot.image == self.resources.lineage.number
 
     def _is_done(self, slot: Slot) -> bool:
-        """Whether it has a child of this program that is up, or leaves, or is to stay as it is.
+        """Return True if a slot needs no more work: it is upgraded, exiting or exempt.
 
-        Who holds connections stays: with its end all phones would have to come back.
+        Streams processes are exempt, because replacing them would force all phones to reconnect.
         """
         stays = slot.up_at is not None if self._is_ours(slot) else slot.role == STREAMS
         return stays or slot.leaving
 
     def _renew_workers(self) -> Steps[None]:
-        """As many of this program's as its configuration wants."""
+        """Replace the workers with a new generation of the configured size."""
         generations, config = self.generations, self.resources.config
-        yield Until(lambda: generations.idle)  # old ones may have to be hurried
+        yield Until(lambda: generations.idle)  # old generations may have to be cut short first
         count = wanted_workers(config, len(generations.serving.slots))
         generations.renew("upgrade", count, config.listen.udp)
         yield Until(lambda: generations.coming is None)
@@ -134,13 +135,13 @@ class Upgrade:
             raise SipherdError(f"new workers: {generations.failure}")
 
     def _renew(self, slot: Slot) -> Steps[None]:
-        """Have a child of this program in a slot; the one before makes room, if there is one."""
+        """Start this version's child in a slot, after stopping the old process if there is one."""
         grace_s = slot.spec.grace_s + slot.spec.last_work_s
         now = self.trial.system.now()
         if slot.pid and not self._is_ours(slot):
             ring(slot)
             slot.ends_by = now + grace_s
-        elif not self._is_ours(slot):  # that one has failed, which says nothing about ours
+        elif not self._is_ours(slot):  # the old process failed; that says nothing about the new one
             slot.respawn_at = now
         within_s = grace_s + 2 * BOOT_DEADLINE_S
         yield Until(
@@ -150,11 +151,11 @@ class Upgrade:
             raise SipherdError(f"{slot.title} could not start")
 
     def _go_back(self, came: UpgradeState, reason: str) -> Steps[None]:
-        """Become the program before, if there is one; to return is to stay."""
+        """Roll back by executing the previous version; returns only if that is impossible."""
         log, before = self.resources.log, came.before
         failure = f"version {VERSION}: {reason}"
         try:
-            if before is None:  # it had been here before, and is all that there is
+            if before is None:  # this is already the rolled-back version
                 raise SipherdError(reason)
             log.error("upgrade undone", reason=reason, version=VERSION)
             program = before.command
@@ -166,7 +167,8 @@ class Upgrade:
             for slot in self.slots:
                 if slot.pid and slot.role not in known:
                     self.trial.system.kill(slot.pid, signal.SIGKILL)
-                    self.resources.tables.slots.release(slot.row)  # nobody else knows of it
+                    # the previous version does not know this slot
+                    self.resources.tables.slots.release(slot.row)
             state = returned(self._state(), came, failure)
             hand_over(program, state, self.resources.manager.environment)
         except (SipherdError, *REFUSED) as error:
@@ -176,18 +178,20 @@ class Upgrade:
         self.resources.tables.slots.counters(0).add(column)
 
 
-# -- the trial -------------------------------------------------------------------------------------
+# -- the dry run -----------------------------------------------------------------------------------
 
 
 def be_program(program: Program, state: UpgradeState, said: int) -> NoReturn:
-    """Be the trial: the program itself, which is told that it is one."""
+    """Exec `program` in dry-run mode, with its output redirected to the report pipe."""
     os.dup2(said, 1)
     os.dup2(said, 2)
     hand_over(program, state, {TRIAL: "1"})
 
 
 def version_said(exit: Exit, lines: list[str]) -> str:
-    """The version that can take over. Raises SipherdError with its own words where it cannot."""
+    """Return the version reported by a dry run; raise `SipherdError` with its error if it
+    failed.
+    """
     last = lines[-1] if lines else "it said nothing"
     if exit.code != 0:
         raise SipherdError(f"{last[-SENTENCE:]} ({exit})")
@@ -198,5 +202,5 @@ def version_said(exit: Exit, lines: list[str]) -> str:
 
 
 def say_ready() -> None:
-    """The trial's last word."""
+    """Print the version as JSON, to report that the dry run succeeded."""
     print(orjson.dumps({"version": VERSION}).decode(), flush=True)

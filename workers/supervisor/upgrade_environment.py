@@ -1,8 +1,8 @@
-"""How a program that is started learns that there is something to take over."""
+"""Environment variables that tell a new program to take over from a running server."""
 
 from __future__ import annotations
 
 from typing import Final
 
-VARIABLE: Final = "SIPHERD_HANDOVER"  # the descriptor of what it has to know
-TRIAL: Final = "SIPHERD_TRIAL"  # only see whether it could
+VARIABLE: Final = "SIPHERD_HANDOVER"  # descriptor of the hand-over state
+TRIAL: Final = "SIPHERD_TRIAL"  # dry run: only check that the takeover would work

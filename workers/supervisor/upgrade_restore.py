@@ -1,4 +1,4 @@
-"""From what one program holds to what it hands over, and back: nothing is opened twice."""
+"""Converts the supervisor's resources to and from `UpgradeState`, reopening nothing."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ READERS: Final = "readers"
 
 
 def image_of(resources: Resources) -> PreviousProgram:
-    """The program of this process as one that everything can be given back to."""
+    """Describe the running program as the rollback target of an upgrade."""
     edition = ConfigRevision(resources.config, resources.script)
     return PreviousProgram(
         number=resources.lineage.number,
@@ -57,7 +57,7 @@ def image_of(resources: Resources) -> PreviousProgram:
 
 
 def state_of(resources: Resources, family: Children, reload_asked: bool) -> UpgradeState:
-    """Everything that the next program has to know."""
+    """Build the `UpgradeState` to hand over to the next program version."""
     files = {name: arena.descriptor for name, arena in files_of(resources.tables).items()}
     events = {INBOXES: tuple(resources.inbox_eventfds), READERS: tuple(resources.reader_eventfds)}
     for name, mailbox in ((LOOKUPS, resources.lookups), (ORDERS, resources.clusterer)):
@@ -98,9 +98,9 @@ def state_of(resources: Resources, family: Children, reload_asked: bool) -> Upgr
 def adopt(
     config: Config, handover: UpgradeState, manager: ServiceManager, folder: Path
 ) -> Resources:
-    """Go on with what another program held. Raises SipherdError where that cannot be.
+    """Rebuild the supervisor's resources from an `UpgradeState`; may raise `SipherdError`.
 
-    Files that it had not are made in `folder`.
+    Shared files that the previous version did not have are created in `folder`.
     """
     handover.check()
     if differences := moved(handover.settings, config):
@@ -132,19 +132,23 @@ def adopt(
 
 
 def _serves_by(config: Config, handover: UpgradeState) -> tuple[RevisionBoard, bytes]:
-    """Its board and its policy; what other programs' children look at stays as it is."""
+    """Return this program's revision board and compiled policy.
+
+    The board used by another version's children is left unchanged.
+    """
     if handover.own is not None:
         return RevisionBoard(fd=handover.own.area), revision_of(handover.own).script
     board = RevisionBoard(first=handover.edition + 1)
     if handover.before is not None:
         looked_at = RevisionBoard(fd=handover.before.area)
-        for child in handover.children:  # some stay for long, and serve by what they have
+        # some old children run on for long, with their current revision
+        for child in handover.children:
             board.set_active(child.row, looked_at.active(child.row))
     return board, compile_script(config.routing.script)
 
 
 def revision_of(image: PreviousProgram) -> ConfigRevision:
-    """What a program served by before it handed over; only that program can read it."""
+    """Return the configuration revision a program saved; only that version can decode it."""
     return ConfigRevision.decoded(base64.b64decode(image.edition))
 
 
@@ -161,7 +165,7 @@ def _mailbox(handover: UpgradeState, name: str) -> Mailbox | None:
 
 
 def _streams(config: Config, handover: UpgradeState) -> StreamTables | None:
-    """The connections' share; made here where the program before knew nothing of it."""
+    """Adopt the stream tables, or create them if the previous version had none."""
     if not handover.streams:
         return StreamTables.open(config)
     return StreamTables.over(config, handover.streams, handover.files, handover.events[STREAMS])
@@ -173,7 +177,7 @@ def _groups(handover: UpgradeState) -> dict[Endpoint, SocketGroup]:
 
 
 def adopt_family(handover: UpgradeState, specs: Sequence[ChildSpec]) -> Children:
-    """The children that there are, and places for those that this program has besides."""
+    """Rebuild the slots of the inherited children, and add slots for this version's new roles."""
     kinds = {spec.role: spec for spec in specs}
     if unknown := {place.role for place in handover.children} - kinds.keys():
         raise SipherdError(
@@ -186,7 +190,7 @@ def adopt_family(handover: UpgradeState, specs: Sequence[ChildSpec]) -> Children
         (spec, index) for spec in specs if spec.role not in known for index in range(spec.count)
     ]
     for further, (spec, index) in enumerate(added, row + 1):
-        # If one fails, the upgrade is undone (upgrade.py): it is no reason to stop the server.
+        # A failure here rolls back the upgrade (upgrade.py) instead of stopping the server.
         slots.append(Slot(spec, index, further, ever_up=True, respawn_at=0.0))
     return Children(slots, [_generation(crew, slots) for crew in handover.generations])
 

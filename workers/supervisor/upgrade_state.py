@@ -1,7 +1,7 @@
-"""What one program leaves to the next in the same process: descriptors, and the children.
+"""State handed across exec in a live upgrade: file descriptors and child processes.
 
-The form has a number of its own, and unknown fields are passed over, so that versions of the
-program can follow each other either way. Whatever does not fit is refused before anything changes.
+The format is versioned and unknown fields are ignored, so both upgrades and downgrades work.
+Incompatible state is rejected before anything changes.
 """
 
 from __future__ import annotations
@@ -23,28 +23,29 @@ from workers.system import priority
 from workers.system.version import VERSION
 
 FORM: Final = 1
-# Of how the processes of a node talk to each other, beyond the layouts of files: messages,
-# questions, mailboxes. Raised when old and new processes would not understand each other.
+# Version of the communication between a node's processes, apart from file layouts: messages,
+# queries, mailboxes. Increment it when old and new processes would be incompatible.
 IPC_VERSION: Final = 2
 MOST_BYTES: Final = 64 << 20
-# Those that version 0.1.0 has. A version refuses to take over if it is told of one that it lacks.
+# The counters of version 0.1.0. A version refuses to take over if the state names a counter that it
+# lacks.
 COUNTERS_OF_ALL: Final = counters.NAMES[:163]
 
 
 class Model(BaseModel):
-    """A part of the form."""
+    """Base class for the parts of the upgrade state."""
 
     model_config = ConfigDict(
         extra="ignore",
         frozen=True,
         from_attributes=True,
         ser_json_inf_nan="constants",
-        defer_build=True,  # a server that is never upgraded needs none of them
+        defer_build=True,  # a server that is never upgraded does not need the schemas
     )
 
 
 class Program(Model):
-    """A command, and the version that it is, or was when it was started."""
+    """A program's command line and its version at the time it was started."""
 
     executable: str
     arguments: tuple[str, ...]
@@ -53,9 +54,10 @@ class Program(Model):
 
     @classmethod
     def running(cls) -> Program:
-        """This process's own, as it was called: what is found there now may be another one.
+        """Return this process's command line as invoked; the path may now lead to a new version.
 
-        A script names its Python itself, for the next version may have another.
+        A script is run directly, by its shebang line, because the next version may use another
+        Python.
         """
         executable, arguments = sys.executable, sys.orig_argv[1:]
         if arguments[:1] == sys.argv[:1] and os.access(sys.argv[0], os.X_OK):
@@ -68,10 +70,12 @@ class Program(Model):
         )
 
     def pinned(self) -> Program:
-        """The same with symbolic links resolved: what is found there stays this one."""
+        """Return a copy with symbolic links resolved, so that it keeps referring to this
+        version.
+        """
         script = sys.argv[0]
         executable = os.path.realpath(self.executable)
-        if self.executable != script:  # a Python's name may link out of its environment
+        if self.executable != script:  # a virtualenv's python links outside the environment
             folder, name = os.path.split(self.executable)
             executable = os.path.join(os.path.realpath(folder), name)
         return Program(
@@ -86,7 +90,7 @@ class Program(Model):
 
 
 class SavedChild(Model):
-    """A child, or the place of one: fields of its Slot."""
+    """Serialized fields of a child process's `Slot`."""
 
     role: str
     index: int
@@ -106,7 +110,7 @@ class SavedChild(Model):
 
 
 class SavedGeneration(Model):
-    """Fields of a Generation of workers; its slots are the places that bear its number."""
+    """Serialized fields of a worker `Generation`; its slots are the children with its number."""
 
     number: int
     endpoints: tuple[Annotated[str, BeforeValidator(str)], ...]
@@ -116,25 +120,25 @@ class SavedGeneration(Model):
 
 
 class PreviousProgram(Model):
-    """A program that has had this process, and can be given it back."""
+    """The program version that ran before an upgrade and is the rollback target."""
 
     number: int
-    command: Program  # where its files are, whatever links point to by now
-    edition: str = Field(repr=False)  # what it served by, in a form of its own
-    area: int  # the descriptor of its area of editions, at which its children look
+    command: Program  # resolved paths, independent of later symlink changes
+    edition: str = Field(repr=False)  # its configuration revision, in its own format
+    area: int  # descriptor of its revision board, which its children poll
 
 
 class UpgradeState(Model):
-    """Everything that is handed over."""
+    """All state handed from one program version to the next in a live upgrade."""
 
     form: int
     family: int
     pid: int
-    image: int  # the number of the one that takes over
-    command: Program  # how the server was called
-    before: PreviousProgram | None  # whom to give everything back to
-    own: PreviousProgram | None  # of the one that takes over: it is given back what it had
-    failed: str  # why
+    image: int  # sequence number of the program that takes over
+    command: Program  # the command that started the server
+    before: PreviousProgram | None  # the rollback target
+    own: PreviousProgram | None  # in a rollback: the saved state of the program being restored
+    failed: str  # reason for the rollback
     reload_asked: bool
     settings: dict[str, dict[str, Any]] = Field(repr=False)
     counters: tuple[str, ...]
@@ -146,12 +150,12 @@ class UpgradeState(Model):
     events: dict[str, tuple[int, ...]]
     pipes: dict[str, tuple[int, int]]
     children: tuple[SavedChild, ...]
-    generations: tuple[SavedGeneration, ...]  # the one that serves last
-    backlog: str  # of log lines
-    streams: dict[str, int] = Field(default_factory=dict)  # what listens, by its number
+    generations: tuple[SavedGeneration, ...]  # the serving one is last
+    backlog: str  # unwritten log lines
+    streams: dict[str, int] = Field(default_factory=dict)  # stream listeners' descriptors
 
     def descriptors(self) -> dict[str, list[int]]:
-        """All that has to stay open, by what the kernel's names for it begin with."""
+        """Return all descriptors that must stay open, keyed by their /proc/self/fd link prefix."""
         areas = [image.area for image in (self.before, self.own) if image is not None]
         stops = [child.stop_fd for child in self.children if child.stop_fd >= 0]
         return {
@@ -162,7 +166,7 @@ class UpgradeState(Model):
         }
 
     def check(self) -> None:
-        """Raise SipherdError unless this is for us, and every descriptor what it should be."""
+        """Raise `SipherdError` if the state is incompatible or a descriptor has the wrong type."""
         if (self.form, self.family) != (FORM, IPC_VERSION):
             raise SipherdError(
                 "the processes of the running version talk to each other in another way than "
@@ -192,7 +196,7 @@ def _kind_of(fd: int) -> str:
 
 
 def write(handover: UpgradeState) -> int:
-    """The descriptor of a file without a name that holds it."""
+    """Write the upgrade state to a memfd and return its descriptor."""
     fd = os.memfd_create("sipherd-handover", os.MFD_CLOEXEC)
     with os.fdopen(os.dup(fd), "wb") as file:
         file.write(handover.model_dump_json().encode())
@@ -200,16 +204,16 @@ def write(handover: UpgradeState) -> int:
 
 
 def hand_over(program: Program, state: UpgradeState, environment: Mapping[str, str]) -> NoReturn:
-    """Become another program, which finds `state`. Raises OSError where it cannot be run.
+    """Exec `program` and pass it `state`; raise OSError if it cannot be executed.
 
-    The supervisor's number stays, and with it its children, its sockets and its files: `exec` keeps
-    what is not marked to be closed. The state lies in a file without a name.
+    The supervisor keeps its PID and so its children; sockets and files survive because they are
+    made inheritable. The state is passed in a memfd.
     """
     fd, kept = write(state), [*chain(*state.descriptors().values())]
     variables = {**os.environ, **environment, VARIABLE: str(fd), "PYTHONPATH": program.path}
     if not program.path:
         del variables["PYTHONPATH"]
-    priority.restore_priority(state.nice)  # to load a program is not urgent
+    priority.restore_priority(state.nice)  # loading a program is not urgent
     try:
         for each in (fd, *kept):
             os.set_inheritable(each, True)
@@ -222,7 +226,7 @@ def hand_over(program: Program, state: UpgradeState, environment: Mapping[str, s
 
 
 def read(environment: MutableMapping[str, str]) -> UpgradeState:
-    """What was handed to this process, unchecked but for its form."""
+    """Read the upgrade state passed to this process, checking only its format and PID."""
     try:
         fd = int(environment[VARIABLE])
         data = os.pread(fd, MOST_BYTES, 0)
@@ -236,9 +240,9 @@ def read(environment: MutableMapping[str, str]) -> UpgradeState:
 
 
 def accept(handover: UpgradeState, environment: MutableMapping[str, str]) -> None:
-    """It is this process's from now on."""
+    """Complete the takeover: close redundant descriptors and mark the rest close-on-exec."""
     os.close(int(environment.pop(VARIABLE)))
-    mapped = handover.files.values()  # which has duplicated them
+    mapped = handover.files.values()  # mapping these has duplicated their descriptors
     for fd in chain(*handover.descriptors().values()):
         if fd in mapped:
             os.close(fd)
@@ -247,10 +251,10 @@ def accept(handover: UpgradeState, environment: MutableMapping[str, str]) -> Non
 
 
 def returned(state: UpgradeState, came: UpgradeState, reason: str) -> UpgradeState:
-    """The same for the program before, which goes on as if nothing had happened.
+    """Build the state for a rollback, so that the previous version resumes where it left off.
 
-    It is told only what it knows: the settings and counters that it had itself handed over, in
-    `came`, and children and events of kinds that it has.
+    It contains only what that version knows: the settings and counters it handed over in `came`,
+    and the kinds of children and eventfds that it has.
     """
     before = came.before
     assert before is not None
@@ -272,22 +276,22 @@ def returned(state: UpgradeState, came: UpgradeState, reason: str) -> UpgradeSta
 
 @dataclass(slots=True)
 class ProgramHistory:
-    """The program of this process, and where it comes from."""
+    """The program version running in the supervisor process, and its predecessor."""
 
-    number: int = 1  # of programs that this process has been
+    number: int = 1  # how many programs have run in this process
     command: Program = field(default_factory=Program.running)
     pinned: Program = field(default_factory=lambda: Program.running().pinned())
-    came: UpgradeState | None = None  # what it was handed, until all children are its own
-    failed: str = ""  # why this one was given back what it had
+    came: UpgradeState | None = None  # state handed over, kept until all children are replaced
+    failed: str = ""  # reason for a rollback to this version
 
     @property
     def before(self) -> PreviousProgram | None:
-        """The one to whom everything can be given back."""
+        """The rollback target, or None if there is none."""
         return None if self.came is None else self.came.before
 
     @classmethod
     def of(cls, state: UpgradeState) -> ProgramHistory:
-        """That of a program which has taken over, or has been given back what it had."""
+        """Build the history of a program that has taken over by upgrade or rollback."""
         command = Program.running() if state.own is None else state.command
         command = command.model_copy(update={"version": VERSION})
         return cls(state.image, command, came=state, failed=state.failed)

@@ -1,4 +1,4 @@
-"""A change is tried in a process of its own first: nothing that is wrong with it matters there."""
+"""Validates a reload or an upgrade in a separate process, where failures do no harm."""
 
 from __future__ import annotations
 
@@ -17,13 +17,13 @@ if TYPE_CHECKING:
     from workers.supervisor.slots import Exit
     from workers.supervisor.system import System
 
-SAID_BYTES: Final = 65_536  # a pipe full; one that says more is held up until its time is over
+SAID_BYTES: Final = 65_536  # one pipe buffer; a process that writes more blocks until its timeout
 
-NO_MEMORY: Final = os.EX_OSERR  # its exit status where even a sentence would take too much
+NO_MEMORY: Final = os.EX_OSERR  # exit status when there is no memory even for an error message
 
 
 class Trial:
-    """The process in which something is tried, if there is one."""
+    """Runs and tracks the process that validates a reload or an upgrade."""
 
     def __init__(self, system: System) -> None:
         self.system = system
@@ -33,10 +33,10 @@ class Trial:
     def run(
         self, work: Callable[[int], int], limit_s: float, gentle_s: float = 0.0
     ) -> Steps[tuple[Exit, list[str]]]:
-        """Have a process do `work`: how it ended, and the lines that it wrote to the pipe.
+        """Run `work` in a forked process; return its exit status and the lines it wrote.
 
-        For `gentle_s` it has what others leave of the processors; after `limit_s` it is killed, and
-        SipherdError is raised.
+        The process may run at idle priority for `gentle_s`. After `limit_s` it is killed and
+        `SipherdError` is raised.
         """
         said, write = os.pipe2(os.O_CLOEXEC | os.O_NONBLOCK)
         try:
@@ -67,18 +67,18 @@ class Trial:
         return self._exit is not None
 
     def note(self, exit: Exit) -> None:
-        """A process has ended, perhaps this one."""
+        """Record a child's exit status if that child is the validation process."""
         if exit.pid == self._pid:
             self._exit = exit
 
     def kill(self) -> None:
-        """End it, if there is one."""
+        """Kill the validation process if it is running."""
         if self._pid and self._exit is None:
             self.system.kill(self._pid, signal.SIGKILL)
 
 
 def _lines(said: int) -> list[str]:
-    """What the trial has written, without empty lines."""
+    """Read the validation process's output from the pipe and return the non-empty lines."""
     try:
         text = os.read(said, SAID_BYTES).decode(errors="replace")
     except BlockingIOError:
@@ -87,7 +87,7 @@ def _lines(said: int) -> list[str]:
 
 
 def be_trial(work: Callable[[int], int], write: int) -> int:
-    """Be the trial, in a process just forked; its exit status."""
+    """Run `work` in the newly forked validation process and return its exit status."""
     try:
         os.set_blocking(write, True)
         signals.enter_child()

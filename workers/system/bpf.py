@@ -9,9 +9,9 @@ from collections.abc import Sequence
 from typing import Final
 
 # Not named by Python 3.11's socket module.
-SO_ATTACH_FILTER: Final = 26  # whether a socket wants a packet
+SO_ATTACH_FILTER: Final = 26  # filter that accepts or drops each packet
 SO_DETACH_FILTER: Final = 27
-SO_ATTACH_REUSEPORT_CBPF: Final = 51  # which socket of a group gets it
+SO_ATTACH_REUSEPORT_CBPF: Final = 51  # program that picks a socket of the SO_REUSEPORT group
 
 # Instructions of linux/filter.h: one accumulator, one index register, and cells of memory.
 LOAD_LENGTH: Final = 0x80
@@ -42,12 +42,12 @@ Instruction = tuple[int, int, int, int]  # code, jump if true, jump if false, op
 
 
 def word(text: bytes) -> int:
-    """Four letters as LOAD finds them."""
+    """Return four bytes as the big-endian integer that a BPF `LOAD` instruction yields."""
     return int.from_bytes(text, "big")
 
 
 def attach_program(fd: int, option: int, code: Sequence[Instruction]) -> None:
-    """Have the kernel run it."""
+    """Attach a classic BPF program to a socket with the given socket option."""
     packed = array("B", b"".join(struct.pack("HBBI", *each) for each in code))
     address, _ = packed.buffer_info()
     set_option(fd, option, struct.pack("HP", len(code), address))

@@ -6,10 +6,10 @@ import time
 
 
 def wall_ms() -> int:
-    """The time by which nodes agree."""
+    """Return the wall-clock time in milliseconds, which is comparable between nodes."""
     return time.time_ns() // 1_000_000
 
 
 def monotonic_ms() -> int:
-    """The time since the machine started, which nobody sets."""
+    """Return the monotonic time in milliseconds, unaffected by clock adjustments."""
     return time.monotonic_ns() // 1_000_000

@@ -1,7 +1,7 @@
-"""Which addresses this machine has at the moment: the kernel says so over netlink (rtnetlink(7)).
+"""Tracks this machine's current IP addresses through netlink (rtnetlink(7)).
 
-The table is made of a dump and of what is told from then on; whatever may have been missed is
-another dump. An address counts while its interface is up and has a carrier.
+The table is built from a dump plus later notifications; if any may have been missed, a new dump is
+requested. An address counts while its interface is up and has a carrier.
 """
 
 from __future__ import annotations
@@ -39,27 +39,27 @@ _OF_LINK: Final = struct.Struct("=BBHiII")  # family, -, type, interface, flags,
 _ATTRIBUTE: Final = struct.Struct("=HH")  # length, type
 _DUMPS: Final = (RTM_GETLINK, RTM_GETADDR)
 BUFFER: Final = 65_536
-MESSAGES: Final = 64  # taken in one turn
-BACKLOG: Final = 10_000  # that are thrown away at most before a dump
+MESSAGES: Final = 64  # maximum read per loop iteration
+BACKLOG: Final = 10_000  # maximum number of messages discarded before a dump
 
 Address = ipaddress.IPv4Address | ipaddress.IPv6Address
 Network = ipaddress.IPv4Network | ipaddress.IPv6Network
 
 
 class AddressTable:
-    """What netlink's messages come to; it knows no socket."""
+    """Local addresses and link states, built from netlink messages; performs no I/O."""
 
     def __init__(self) -> None:
         self._links: dict[int, bool] = {}  # interface: is it up and running
         # By interface. It may have an address several times, each with another prefix.
         self._addresses: dict[int, dict[Address, set[int]]] = {}
-        self._waiting: list[int] = []  # the dumps that are still to come, the one under way first
+        self._waiting: list[int] = []  # pending dumps, the current one first
         self._sequence = 0
         self._interrupted = False
-        self.has_failed = False  # the kernel did not want to answer: ask again
+        self.has_failed = False  # the dump failed and must be requested again
 
     def begin(self) -> None:
-        """Forget everything; what request() gives asks for all of it."""
+        """Clear the table and start a new dump; the caller must send `request()`."""
         self._links.clear()
         self._addresses.clear()
         self._waiting = list(_DUMPS)
@@ -68,39 +68,39 @@ class AddressTable:
 
     @property
     def is_complete(self) -> bool:
-        """Whether a dump has come whole; until then nobody can say what is missing."""
+        """True once a full dump has arrived; until then addresses may be missing."""
         return self._sequence > 0 and not self._waiting
 
     def request(self) -> bytes:
-        """The question that the dump under way answers."""
+        """Build the netlink request for the current dump."""
         body = _OF_LINK.pack(0, 0, 0, 0, 0, 0)
         length = _HEADER.size + len(body)
         flags = NLM_F_REQUEST | NLM_F_DUMP
         return _HEADER.pack(length, self._waiting[0], flags, self._sequence, 0) + body
 
     def has(self, address: Address) -> bool:
-        """Whether an address is usable on this machine."""
+        """Return True if an address is usable on this machine."""
         return any(
             address in addresses and self._links.get(interface, False)
             for interface, addresses in self._addresses.items()
         )
 
     def interface_of(self, address: Address) -> int:
-        """The number of the interface that has an address; 0 if none has."""
+        """Return the index of the interface that has an address, or 0 if none has."""
         for interface, addresses in self._addresses.items():
             if address in addresses:
                 return interface
         return 0
 
     def network_of(self, address: Address) -> Network | None:
-        """The widest network that an address of this machine was given with; None for others."""
+        """Return the widest network configured for a local address, or None if it is not local."""
         for addresses in self._addresses.values():
             if address in addresses:
                 return ipaddress.ip_network((address, min(addresses[address])), strict=False)
         return None
 
     def feed(self, data: bytes) -> bool:
-        """One datagram of the kernel; whether request() has to be sent now."""
+        """Process one netlink datagram; return True if `request()` must be sent now."""
         asks = False
         at = 0
         while at + _HEADER.size <= len(data):
@@ -115,7 +115,7 @@ class AddressTable:
         return asks
 
     def _next_dump(self, kind: int) -> bool:
-        """A dump has ended; whether another is to be asked for."""
+        """Finish the current dump; return True if another one must be requested."""
         if kind == NLMSG_ERROR or self._interrupted:
             self.has_failed = True
             return False
@@ -125,7 +125,7 @@ class AddressTable:
     def _take(self, kind: int, body: bytes) -> None:
         if kind in (RTM_NEWLINK, RTM_DELLINK) and len(body) >= _OF_LINK.size:
             family, _, _, interface, flags, _ = _OF_LINK.unpack_from(body)
-            if family == socket.AF_BRIDGE:  # of its place in a bridge, not of the interface
+            if family == socket.AF_BRIDGE:  # describes a bridge port, not the interface itself
                 return
             if kind == RTM_DELLINK:
                 self._links.pop(interface, None)
@@ -156,7 +156,7 @@ def _aligned(length: int) -> int:
 
 
 def attributes(data: bytes) -> Iterator[tuple[int, bytes]]:
-    """The attributes behind a message's head: type and value."""
+    """Yield the (type, value) attributes that follow a netlink message header."""
     at = 0
     while at + _ATTRIBUTE.size <= len(data):
         length, kind = _ATTRIBUTE.unpack_from(data, at)
@@ -175,7 +175,7 @@ def _address(family: int, packed: bytes) -> Address | None:
 
 
 class AddressWatch:
-    """The socket over which the kernel tells; OSError where there is no netlink."""
+    """Netlink socket that keeps an `AddressTable` current; raises OSError without netlink."""
 
     def __init__(self) -> None:
         kind = socket.SOCK_RAW | socket.SOCK_NONBLOCK | socket.SOCK_CLOEXEC
@@ -186,11 +186,11 @@ class AddressWatch:
 
     @property
     def fd(self) -> int:
-        """Readable when there is news."""
+        """The netlink socket's descriptor, readable when notifications are pending."""
         return self._socket.fileno()
 
     def read(self) -> None:
-        """Take in what the kernel has said."""
+        """Read pending netlink messages into the address table."""
         if self.table.has_failed:
             self._dump()
         for _ in range(MESSAGES):
@@ -199,11 +199,11 @@ class AddressWatch:
             except BlockingIOError:
                 return
             except OSError as error:
-                if error.errno != errno.ENOBUFS:  # more was said than the socket could hold
+                if error.errno != errno.ENOBUFS:  # ENOBUFS: the socket buffer overflowed
                     raise
                 self._dump()
                 continue
-            if port != 0:  # any process may send here, but only the kernel knows
+            if port != 0:  # any process can send here; trust only the kernel
                 continue
             if flags & socket.MSG_TRUNC:
                 self._dump()
@@ -211,7 +211,7 @@ class AddressWatch:
                 self._socket.send(self.table.request())
 
     def read_all(self) -> None:
-        """Take in what there is, until the table is whole: the kernel answers at once."""
+        """Read until the address table is complete; the kernel responds immediately."""
         for _ in range(MESSAGES):
             self.read()
             if self.table.is_complete:
@@ -222,7 +222,7 @@ class AddressWatch:
         return data, flags, port
 
     def _dump(self) -> None:
-        """Ask for everything, without what was said before: of that some is lost."""
+        """Discard queued notifications, which are incomplete, and request a full dump."""
         for _ in range(BACKLOG):
             try:
                 self._receive()
@@ -235,5 +235,5 @@ class AddressWatch:
         self._socket.send(self.table.request())
 
     def close(self) -> None:
-        """Stop listening."""
+        """Close the netlink socket."""
         self._socket.close()

@@ -1,4 +1,4 @@
-"""Sockets as the kernel has them: for addresses that may come, refused, and what waits in them."""
+"""Socket helpers: binding to non-local addresses, bind errors and receive queue sizes."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ QUEUES: Final = (Path("/proc/net/udp"), Path("/proc/net/udp6"))
 
 
 def socket_for(endpoint: Endpoint, kind: int) -> socket.socket:
-    """A socket that may be bound to an address this node does not hold yet."""
+    """Create a socket that can bind to an address this node does not have yet (IP_FREEBIND)."""
     is_v6 = ":" in endpoint.host
     made = socket.socket(socket.AF_INET6 if is_v6 else socket.AF_INET, kind | socket.SOCK_CLOEXEC)
     if is_v6:
@@ -31,7 +31,7 @@ def socket_for(endpoint: Endpoint, kind: int) -> socket.socket:
 
 
 def why_refused(what: str, error: OSError) -> str:
-    """The sentence for an address that cannot be had."""
+    """Return the error message for a failure to bind a listening address."""
     if error.errno == errno.EADDRINUSE:
         return f"{what} is taken: another program listens there."
     if error.errno == errno.EACCES:
@@ -40,14 +40,14 @@ def why_refused(what: str, error: OSError) -> str:
 
 
 def kernel_name(address: Endpoint) -> str:
-    """How /proc/net/udp writes a local address: each 32-bit word as this machine stores it."""
+    """Format an address as /proc/net/udp does: 32-bit words in host byte order."""
     packed = ipaddress.ip_address(address.host).packed
     words = (packed[at : at + 4][::-1].hex() for at in range(0, len(packed), 4))
     return f"{''.join(words)}:{address.port:04x}".upper()
 
 
 def waiting_bytes(text: str, names: Iterable[str]) -> int:
-    """What waits in the receive queues of the sockets bound to `names`, from /proc/net/udp."""
+    """Return the bytes queued on the sockets bound to `names`, given /proc/net/udp's text."""
     wanted = set(names)
     total = 0
     for line in text.splitlines()[1:]:
@@ -58,9 +58,10 @@ def waiting_bytes(text: str, names: Iterable[str]) -> int:
 
 
 def read_text(path: Path) -> str:
-    """A file of /proc; nothing where there is none."""
+    """Read a /proc file; return "" if it cannot be read."""
     try:
-        with path.open("rb", buffering=0) as file:  # five times a second: without a text layer
+        # runs five times a second, so skip the text layer
+        with path.open("rb", buffering=0) as file:
             return file.read().decode("ascii")
-    except OSError:  # no IPv6, or no /proc: nothing is known, and nothing is refused for it
+    except OSError:  # no IPv6 or no /proc: queue size unknown, so nothing is rejected
         return ""

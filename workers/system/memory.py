@@ -1,7 +1,7 @@
-"""Memory that goes back to the system when a flood is over.
+"""Per-process memory limit, and returning memory to the system after a traffic flood.
 
-The allocator keeps what it was once given, because a little of it is still in use. A worker that
-was flooded for some seconds would be as large for ever as it was then.
+The allocator keeps memory as long as a small part of it is still in use. Without trimming, a worker
+flooded for a few seconds would stay at its peak size forever.
 """
 
 from __future__ import annotations
@@ -12,14 +12,14 @@ from collections.abc import Callable
 from typing import Final
 
 MIB: Final = 1 << 20
-FLOOD: Final = 5_000  # places of transactions, some 2 kB each
-SHARE: Final = 4  # what remains of a flood that counts as over: a quarter
+FLOOD: Final = 5_000  # transactions, about 2 kB each
+SHARE: Final = 4  # a flood is over when usage drops below a quarter of the peak
 
 _trim: Final[Callable[[int], int]] = getattr(ctypes.CDLL(None), "malloc_trim", int)  # glibc's
 
 
 def bound(megabytes: int) -> None:
-    """Let this process take so much memory of its own; shared files do not count."""
+    """Limit this process's private memory (RLIMIT_DATA); shared files do not count."""
     hard = resource.getrlimit(resource.RLIMIT_DATA)[1]
     wanted = megabytes * MIB
     soft = wanted if hard == resource.RLIM_INFINITY else min(wanted, hard)
@@ -27,14 +27,14 @@ def bound(megabytes: int) -> None:
 
 
 class MemoryTrimmer:
-    """Watches how much is taken, and trims once after each flood."""
+    """Tracks the transaction count and calls `malloc_trim` once after each flood."""
 
     def __init__(self, trim: Callable[[int], int] = _trim) -> None:
         self._trim = trim
         self._highest = 0
 
     def watch(self, taken: int) -> None:
-        """Told every second or so how many places are taken."""
+        """Record the current transaction count and trim if a flood is over; call every second."""
         if taken > self._highest:
             self._highest = taken
         elif self._highest >= FLOOD and taken * SHARE < self._highest:

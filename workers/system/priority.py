@@ -1,10 +1,11 @@
-"""Who goes first when the machine is busy: the supervisor, and a child until it is up.
+"""CPU scheduling priorities of sipherd's processes.
 
-Workers and streams processes push nobody aside when they are woken: what comes meanwhile they take
-in one batch. Who tries a new configuration is pushed aside by everybody.
+The supervisor runs at raised priority, and so does a child until it is ready. Replacing a worker
+takes a few milliseconds of CPU time, but behind a queue of busy processes it takes a tenth of a
+second while calls wait.
 
-To replace a worker takes a few milliseconds of work. Behind a queue of busy processes that becomes
-a tenth of a second, while calls wait.
+Workers and streams processes do not preempt others when woken; they handle what arrives meanwhile
+in one batch. The process that validates a new configuration runs at idle priority.
 """
 
 from __future__ import annotations
@@ -19,25 +20,26 @@ AT_START: Final = os.getpriority(os.PRIO_PROCESS, 0)  # the nice value that the 
 
 
 def usual() -> int:
-    """The nice value of this process."""
+    """Return the current nice value of this process."""
     return os.getpriority(os.PRIO_PROCESS, 0)
 
 
 def raise_priority() -> None:
-    """Be scheduled ahead of others; children begin with it too. Needs CAP_SYS_NICE or LimitNICE."""
+    """Raise this process's priority, which children inherit. Needs CAP_SYS_NICE or LimitNICE."""
     with suppress(PermissionError):
         os.setpriority(os.PRIO_PROCESS, 0, max(FIRST, AT_START - AHEAD))
 
 
 def restore_priority(nice: int) -> None:
-    """Be one among others again."""
+    """Set this process's nice value back to `nice`."""
     with suppress(PermissionError):
         os.setpriority(os.PRIO_PROCESS, 0, nice)
 
 
 def run_when_idle(nice: int) -> None:
-    """Run only while nobody else wants to (SCHED_IDLE), until `hurry`."""
-    may_come_back = usual() < nice  # who may not go ahead could not be brought back either
+    """Run this process only when the CPU is idle (SCHED_IDLE), until `run_normally`."""
+    # without the right to raise priority, SCHED_IDLE could not be undone
+    may_come_back = usual() < nice
     restore_priority(nice)
     if may_come_back:
         with suppress(OSError):
@@ -45,17 +47,17 @@ def run_when_idle(nice: int) -> None:
 
 
 def run_normally(pid: int) -> None:
-    """Give a process that has stepped back its share of a busy machine; it may be gone already."""
+    """Return a process to normal scheduling (SCHED_OTHER); it may already have exited."""
     with suppress(OSError):
         os.sched_setscheduler(pid, os.SCHED_OTHER, os.sched_param(0))
 
 
 def use_batch_scheduling() -> None:
-    """Wait for one's turn when woken (SCHED_BATCH): fewer, larger batches cost less each."""
+    """Switch to SCHED_BATCH (no preemption on wake-up): fewer, larger batches are cheaper."""
     with suppress(OSError):
         os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
 
 
 def yield_cpu() -> None:
-    """Let whoever waits for this processor have it before the next stretch of work."""
+    """Yield the CPU to any waiting process before the next chunk of work."""
     os.sched_yield()

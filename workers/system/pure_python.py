@@ -1,7 +1,8 @@
-"""A process runs compiled modules or plain Python, never some of each.
+"""Ensures that a process runs either all compiled modules or only plain Python.
 
-A compiled module cannot use the objects of one that is not. `setup.py` puts LAST into place after
-all others, so what runs without it goes on without them, whatever is compiled meanwhile.
+A compiled module cannot use objects of an uncompiled one. `setup.py` installs `LAST` after all
+other modules, so a process that starts without it uses only sources, even if modules are compiled
+in the meantime.
 """
 
 from __future__ import annotations
@@ -15,18 +16,19 @@ from pathlib import Path
 from types import ModuleType
 from typing import Final
 
-PURE: Final = "SIPHERD_PURE"  # in the environment: as [workers] pure, for ./run while it compiles
+# environment equivalent of [workers] pure, for ./run while it compiles
+PURE: Final = "SIPHERD_PURE"
 LAST: Final = "proxy.sip.message"
 ROOT: Final = Path(__file__).resolve().parents[2]
 
 
 class PlainSources:
-    """Finds our modules as Python sources, also where a compiled one lies beside them."""
+    """Import finder that loads sipherd's modules from source even if a compiled one exists."""
 
     def find_spec(
         self, fullname: str, path: Sequence[str] | None, target: ModuleType | None = None
     ) -> ModuleSpec | None:
-        """None where there is no such source: Python looks for a compiled module then."""
+        """Return the spec of a module's source file, or None to let Python find a compiled one."""
         source = ROOT.joinpath(*fullname.split(".")).with_suffix(".py")
         if not fullname.startswith(("proxy.", "workers.")) or not source.exists():
             return None
@@ -34,18 +36,18 @@ class PlainSources:
 
 
 def is_compiled() -> bool:
-    """Whether this process runs compiled modules."""
+    """Return True if this process runs the compiled modules."""
     spec = find_spec(LAST)
     return spec is not None and not str(spec.origin).endswith(".py")
 
 
 def choose_form() -> None:
-    """Stay with the sources where the compiled modules are not all there."""
+    """Import only Python sources unless all compiled modules are present."""
     if not is_compiled():
         sys.meta_path.insert(0, PlainSources())
 
 
 def end_permission() -> None:
-    """Where compiled modules serve, let no later program serve without them."""
+    """Unset SIPHERD_PURE once compiled modules run, so that upgrades require them too."""
     if is_compiled():
         os.environ.pop(PURE, None)

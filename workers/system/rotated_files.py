@@ -1,4 +1,4 @@
-"""A file that is written on and on, and what logrotate has made of it."""
+"""Finds a continuously written file and the copies that logrotate has renamed."""
 
 from __future__ import annotations
 
@@ -6,11 +6,11 @@ import os
 from pathlib import Path
 from typing import Final
 
-RENAMED: Final = 3  # files that are looked into beside the one that is written
+RENAMED: Final = 3  # rotated files to include besides the current one
 
 
 def latest_files(path: Path) -> list[Path]:
-    """Those renamed last, the oldest first, then the file itself; what we cannot read is none."""
+    """Return the most recent readable rotated files, oldest first, followed by `path` itself."""
     beside = [
         each
         for each in path.parent.glob(f"{path.name}?*")

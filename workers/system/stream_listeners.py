@@ -1,4 +1,4 @@
-"""The listening sockets of streams: one for each address, bound by the supervisor, read by all."""
+"""TCP, TLS and WebSocket listening sockets, bound by the supervisor and inherited."""
 
 from __future__ import annotations
 
@@ -14,16 +14,16 @@ from workers.settings.value_types import Endpoint
 from workers.system.kernel_sockets import IPV6_FREEBIND, socket_for, why_refused
 
 BACKLOG: Final = 4_096
-KEEP_IDLE_S: Final = 120  # then the kernel asks whether the other side is still there
+KEEP_IDLE_S: Final = 120  # idle time before the kernel sends TCP keepalive probes
 KEEP_INTERVAL_S: Final = 30
 KEEP_COUNT: Final = 4
-SILENT_S: Final = 1  # a caller who says nothing waits so long in the kernel
-GIVE_UP_MS: Final = 30_000  # for what was sent and not acknowledged
+SILENT_S: Final = 1  # TCP_DEFER_ACCEPT: how long a silent client waits in the kernel
+GIVE_UP_MS: Final = 30_000  # TCP_USER_TIMEOUT for unacknowledged data
 
 
 @dataclass(frozen=True, slots=True)
 class StreamListener:
-    """An address to listen on by a transport; `number` is the same in every process."""
+    """A listening socket for one stream transport; `number` is the same in every process."""
 
     number: int
     transport: int
@@ -32,24 +32,24 @@ class StreamListener:
 
     @property
     def fd(self) -> int:
-        """Its descriptor."""
+        """The listening socket's file descriptor."""
         return self.sock.fileno()
 
     @property
     def address(self) -> Address:
-        """Where it listens."""
+        """The local address and transport that the socket listens on."""
         return self._address_at(self.endpoint)
 
     @property
     def advertised(self) -> Address:
-        """What others call it by."""
+        """The advertised address, or the local one if none is configured."""
         return self._address_at(self.endpoint.advertised or self.endpoint)
 
     def _address_at(self, endpoint: Endpoint) -> Address:
         return address_by(address_of(endpoint.host.encode(), endpoint.port), self.transport)
 
     def prepare(self, sock: socket.socket) -> None:
-        """A socket of ours calls from here."""
+        """Set the options of an outgoing socket and bind it to this listener's IP address."""
         _set_options(sock)
         if ":" in self.endpoint.host:
             sock.setsockopt(socket.IPPROTO_IPV6, IPV6_FREEBIND, 1)
@@ -61,7 +61,7 @@ IP_BIND_ADDRESS_NO_PORT: Final = 24  # linux/in.h
 
 
 def endpoints_of(config: Config) -> list[tuple[int, Endpoint]]:
-    """Transports and addresses, in the order of their numbers."""
+    """Return the (transport, endpoint) pairs of all stream listeners, in listener order."""
     known = config.listen.by_transport
     return [
         (transport, endpoint)
@@ -71,7 +71,7 @@ def endpoints_of(config: Config) -> list[tuple[int, Endpoint]]:
 
 
 def open_listeners(config: Config) -> list[StreamListener]:
-    """Listen on every address; SocketError says which one cannot be had."""
+    """Open all stream listeners; raise `SocketError` if an address cannot be bound."""
     return [
         StreamListener(
             STREAM_LISTENERS + index, transport, endpoint, open_socket(transport, endpoint)
@@ -81,12 +81,13 @@ def open_listeners(config: Config) -> list[StreamListener]:
 
 
 def open_socket(transport: int, endpoint: Endpoint) -> socket.socket:
-    """Listen on an address; SocketError says why that cannot be."""
+    """Open a listening socket; raise `SocketError` with the reason on failure."""
     made = socket_for(endpoint, socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
     try:
         made.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        _set_options(made)  # whoever is let in has them too
-        if transport != TCP:  # the caller speaks first: let in who has, and the others after that
+        _set_options(made)  # accepted sockets inherit them
+        # the client sends first, so defer accept() until it has, or SILENT_S passes
+        if transport != TCP:
             made.setsockopt(socket.IPPROTO_TCP, socket.TCP_DEFER_ACCEPT, SILENT_S)
         made.bind((endpoint.host, endpoint.port))
         made.listen(BACKLOG)

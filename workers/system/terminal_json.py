@@ -1,4 +1,4 @@
-"""JSON that people may read at a terminal: what would steer it, or turn its text, is a code."""
+"""Terminal-safe JSON: escapes control characters and bidirectional overrides."""
 
 from __future__ import annotations
 
@@ -7,11 +7,12 @@ import re
 from typing import Final
 
 DELETE: Final = b"\x7f"
-_OTHERS: Final = re.compile("[^\0-\x7e]")  # JSON itself has codes for the rest
+# JSON encoders already escape the ASCII control characters
+_OTHERS: Final = re.compile("[^\0-\x7e]")
 
 
 def plain_json(written: bytes) -> bytes:
-    """The same JSON; who parses it finds no difference."""
+    """Return equivalent JSON in which all unprintable characters are escaped."""
     if written.isascii() and DELETE not in written:
         return written
     return _OTHERS.sub(_shown, written.decode()).encode()

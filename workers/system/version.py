@@ -1,6 +1,6 @@
-"""Which version of the program this process is, and where it lies.
+"""The version and installation directory of the running program.
 
-Found once, when the program starts: what is installed meanwhile is not yet this one.
+Both are determined once at start-up, so a version installed later does not change them.
 """
 
 from __future__ import annotations
@@ -12,14 +12,14 @@ from pathlib import Path
 from typing import Final
 
 NEXT: Final = "0.2.0"
-LAST: Final = "3722b72abb9e1cac051dffa4ab369ce73370a49f"  # the commit of the release before
+LAST: Final = "3722b72abb9e1cac051dffa4ab369ce73370a49f"  # the commit of the previous release
 SOURCES: Final = Path(__file__).resolve().parents[2]
 
 
 def version_of(clone: Path) -> str:
-    """The version of the commit in a clone, such as 0.2.0.dev214+g3fcbb6ca; "" for other folders.
+    """Return a git clone's version, such as 0.2.0.dev214+g3fcbb6ca, or "" if it is no clone.
 
-    The number counts commits since the last release. A clone that does not reach back so far has 0.
+    The number counts commits since the last release; it is 0 if a shallow clone lacks that commit.
     """
     if not (clone / ".git").exists():
         return ""

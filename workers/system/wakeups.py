@@ -1,7 +1,7 @@
-"""Who sleeps until there is news, and what wakes them.
+"""Wakes sleeping processes through eventfds.
 
-Readers of the change ring are woken by whoever has noted something there. For all else there is one
-bell: who has news that no ring tells rings it, and every process that sleeps for long looks around.
+Readers of the change ring are woken by the process that wrote to it. For everything else there is
+one shared eventfd, which wakes every process that sleeps for long periods.
 """
 
 from __future__ import annotations
@@ -14,15 +14,17 @@ from proxy.shm.inbox import Inbox
 
 
 class Readers:
-    """Who follows the change ring, and the descriptors that wake them."""
+    """The readers of the change ring, and the eventfds that wake them."""
 
     def __init__(self, changes: ChangeRing, eventfds: list[int]) -> None:
         self.changes = changes
         self.eventfds = eventfds
-        self.told = 0  # up to this note of ours
+        self.told = 0  # change ring position at the last wake-up
 
     def wake(self) -> None:
-        """Wake those who have asked for it, if this process has noted anything since."""
+        """Wake the sleeping readers if this process has written to the change ring since last
+        time.
+        """
         if self.changes.noted == self.told:
             return
         self.told = self.changes.noted
@@ -32,9 +34,9 @@ class Readers:
 
 
 class Bell:
-    """One process's ear for an eventfd that all share: readable once, whenever that is written to.
+    """Edge-triggered listener on shared eventfds: becomes readable once per write.
 
-    Nobody reads the eventfd itself, so that each hears it.
+    The eventfds themselves are never read, so every process sees each write.
     """
 
     def __init__(self, *eventfds: int) -> None:
@@ -43,16 +45,16 @@ class Bell:
             self._poll.register(fd, select.EPOLLIN | select.EPOLLET)
 
     def fileno(self) -> int:
-        """What to wait for."""
+        """Return the descriptor to poll for wake-ups."""
         return self._poll.fileno()
 
     def hear(self) -> None:
-        """Be silent until it is rung again."""
+        """Clear the pending wake-up."""
         self._poll.poll(0)
 
 
 def wake_owners(sleepers: dict[int, Inbox], eventfds: list[int]) -> None:
-    """Wake those, by their places, who were asleep when something was put into their inbox."""
+    """Wake the processes, by index, that were asleep when a message was put into their inbox."""
     for place, inbox in sleepers.items():
         sleep = inbox.sleep()
         if sleep:
@@ -62,8 +64,8 @@ def wake_owners(sleepers: dict[int, Inbox], eventfds: list[int]) -> None:
 
 
 def add_to(eventfd: int) -> None:
-    """Wake whoever waits for this descriptor."""
+    """Signal an eventfd to wake the process that waits on it."""
     try:  # noqa: SIM105 - a context manager costs as much as the rest of a turn
         os.eventfd_write(eventfd, 1)
     except BlockingIOError:
-        pass  # its count is at the maximum: it has been told often enough
+        pass  # the counter is at its maximum, so a wake-up is already pending

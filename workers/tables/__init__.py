@@ -1,1 +1,1 @@
-"""The shared files of a node: made, opened again, inherited."""
+"""Creating, reopening and inheriting the shared memory files of a node."""

@@ -1,4 +1,4 @@
-"""The shared files of what the clusterer says, made anew at every start."""
+"""The shared files in which the clusterer publishes its state; recreated at every start."""
 
 from __future__ import annotations
 
@@ -13,28 +13,28 @@ from workers.tables.opening import Opening, SharedFile, by
 
 CLUSTER: Final = "cluster.state"
 CLUSTER_STATUS: Final = "cluster.status"
-STATUS_BYTES: Final = 1 << 20  # of all peers of all clusters; what is not used costs nothing
+STATUS_BYTES: Final = 1 << 20  # enough for all peers of all clusters; unused space costs nothing
 
 
 def open_cluster_page(opening: Opening) -> ClusterPage | None:
-    """What the clusterer will say; until then nothing is acted for that has a tag."""
+    """Create the cluster state page with all sharing tags in backup; None without a cluster."""
     node, cluster = opening.config.node.id, opening.config.cluster
     if not cluster.is_used:
         return None
-    # Until the clocks have been compared they may differ by as much as is ever allowed.
+    # Until the clocks have been compared, assume the maximum allowed skew.
     grace_s = PACE.grace_s + 2 * cluster.max_clock_lead_seconds
     path = opening.anew(CLUSTER)
     return ClusterPage.create(path, node, cluster.tag_names, cluster.numbers, grace_s)
 
 
 def find_cluster_page(arena: Arena, config: Config) -> ClusterPage:
-    """The same of a running node."""
+    """Return the cluster state page in a mapping inherited from a running node."""
     cluster = config.cluster
     return ClusterPage.over(arena, config.node.id, cluster.tag_names, cluster.numbers)
 
 
 def open_cluster_status(opening: Opening) -> Page | None:
-    """Room for what the clusterer says of itself."""
+    """Create the page for the clusterer's status report; None without a cluster."""
     if not opening.config.cluster.is_used:
         return None
     return Page.create(opening.anew(CLUSTER_STATUS), STATUS_BYTES)

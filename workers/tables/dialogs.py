@@ -1,6 +1,6 @@
-"""The shared files of tracked calls: the dialogs, which outlive the server, and the profiles.
+"""The shared files for dialog tracking: the persistent dialog table and the profile table.
 
-The profiles' file is made anew at every start, from what the dialogs say they are in.
+The profile table is rebuilt from the dialogs at every start.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ SCAN_BATCH: Final = 1_000
 
 
 def intervals_of(settings: DialogSettings) -> Intervals:
-    """When somebody has to look at a call, as the configuration says."""
+    """Return the dialog ping intervals and timeouts from the settings."""
     return Intervals(
         options_ping=settings.options_ping_interval,
         reinvite_ping=settings.reinvite_ping_interval,
@@ -42,7 +42,7 @@ def intervals_of(settings: DialogSettings) -> Intervals:
 
 
 def open_dialogs(opening: Opening) -> DialogTable | None:
-    """The tracked calls; None where none are."""
+    """Open the persistent dialog table; return None if dialog tracking is disabled."""
     settings = opening.config.dialog
     if not settings.enabled:
         return None
@@ -53,24 +53,24 @@ def open_dialogs(opening: Opening) -> DialogTable | None:
 
 
 def opensips_size(settings: DialogSettings) -> int:
-    """`hash_size` as OpenSIPS takes it: a power of two."""
+    """Return `hash_size` rounded down to a power of two, as OpenSIPS does."""
     return 1 << settings.hash_size.bit_length() - 1
 
 
 def units_in(payload: bytes) -> int:
-    """What a stored dialog counts for in its table's gauges."""
+    """Return a stored dialog's contribution to the early and active dialog gauges."""
     return units_of(payload[AT_STATE])
 
 
 def open_profiles(opening: Opening) -> ProfileTable | None:
-    """Room for every dialog in every profile, and in it the dialogs that there are."""
+    """Create a profile table large enough for all dialogs, and add the existing ones."""
     config, table = opening.config, opening.opened["dialogs"]
     if table is None:
         return None
     settings = config.dialog
     capacity = max(settings.capacity, table.capacity)
-    values = min(len(settings.profiles), DIALOG_PROFILES)  # that of gateways has few
-    if hearing_profiles(config):  # values that only other nodes have calls in need room as well
+    values = min(len(settings.profiles), DIALOG_PROFILES)  # the gateway profile has few values
+    if hearing_profiles(config):  # also leave space for values used only on peer nodes
         values *= 2
     both = min(1 + len(settings.profiles) + len(settings.profiles_no_value), DIALOG_PROFILES)
     divided = dividing_places(config) > 0
@@ -89,7 +89,7 @@ def open_profiles(opening: Opening) -> ProfileTable | None:
 
 
 def fill(profiles: ProfileTable, declared: Profiles, table: DialogTable) -> int:
-    """Enter every live dialog into what it says it is in; how many memberships there are."""
+    """Add every live dialog to its profiles; return the number of memberships."""
     joined, now = 0, int(time.time())
     for records in in_parts(table.scan, SCAN_BATCH):
         for key, payload in records:
@@ -111,7 +111,7 @@ def join_profiles(
     hash32: int,
     now: int,
 ) -> int:
-    """Enter one dialog into what it says it is in, if it is not; how many profiles that are."""
+    """Add a dialog to its declared profiles unless already there; return their number."""
     joined = 0
     for name, value in record.profiles if record.state != DialogState.DELETED else ():
         if declared.names.get(name) == (len(value) > 0):

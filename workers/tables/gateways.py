@@ -1,4 +1,4 @@
-"""The shared files of gateways: which there are, and what nodes and operators have said of them."""
+"""The shared files for gateways: the local gateway table and the replicated states."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from workers.tables.persistent import lasting
 
 
 def live_destinations(body: bytes) -> int:
-    """What a stored state of a destination counts for in its table."""
+    """Return 1 if a stored destination record is live, or 0 if it is a tombstone."""
     return int(payload_of(body) is not None)
 
 

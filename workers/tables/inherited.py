@@ -1,8 +1,7 @@
-"""The shared files of a running server, for another version of the program that goes on with them.
+"""Adoption of a running server's shared files by a new version during an in-place upgrade.
 
-Nothing in them changes here. The processes that use them go on, and the locks that they hold are
-theirs. A file that the running version does not have is made; the processes that need it are those
-of this version.
+The files are not modified, and the processes that use them keep running and keep their locks. A
+file that the old version lacks is created; only processes of the new version need it.
 """
 
 from __future__ import annotations
@@ -24,7 +23,7 @@ from workers.tables.shared_files import FILES, Tables, inbox_file, kept_file, ta
 
 
 def files_of(tables: Tables) -> dict[str, Arena]:
-    """Every file that is mapped, by its name."""
+    """Return the mapping of every shared file, by file name."""
     found = {file.name: getattr(tables, file.field) for file in FILES}
     further = tables.slots.further
     for number in count(2):
@@ -39,12 +38,12 @@ def files_of(tables: Tables) -> dict[str, Arena]:
 
 
 def counters_file(number: int) -> str:
-    """Where counters are for which the process table of an older version has no room."""
+    """Return the name of an extension file for counters that an older process table lacks."""
     return f"processes-{number}.table"
 
 
 def inherit_tables(fds: Mapping[str, int], opening: Opening) -> Tables:
-    """The tables of a running node. Raises ShmError for a file of another layout."""
+    """Map the tables of a running node from its descriptors; ShmError if a layout differs."""
 
     def find(name: str, over: Callable[[Arena], Any]) -> Any:
         try:

@@ -1,4 +1,4 @@
-"""The shared files of rate limits and of the flood guard, made anew at every start."""
+"""The shared files for rate limits and the flood guard; recreated at every start."""
 
 from __future__ import annotations
 
@@ -17,11 +17,11 @@ from workers.tables.opening import Opening, SharedFile, by
 
 LIMITS: Final = "limits.table"
 SOURCES: Final = "sources.table"
-ANY_NUMBER: Final = 0xFFFF_FFFF  # of requests: more than fit into a unit
+ANY_NUMBER: Final = 0xFFFF_FFFF  # a request count that is never reached in one time unit
 
 
 def open_pipes(opening: Opening) -> Pipes:
-    """The rate-limit pipes, with those that the configuration declares."""
+    """Create the rate limit table with the pipes declared in the configuration."""
     settings = opening.config.ratelimit
     path, timing = opening.anew(LIMITS), timing_of(settings)
     pipes = Pipes.create(path, settings.capacity, timing, seed=secrets.randbits(63))
@@ -31,7 +31,7 @@ def open_pipes(opening: Opening) -> Pipes:
 
 
 def timing_of(settings: RatelimitSettings) -> Timing:
-    """What all pipes count by."""
+    """Convert the [ratelimit] settings to the pipes' timing parameters in ms."""
     return Timing(
         timer_interval=settings.timer_interval * 1_000,
         window_size=settings.window_size * 1_000,
@@ -42,7 +42,7 @@ def timing_of(settings: RatelimitSettings) -> Timing:
 
 
 def declare_pipes(pipes: Pipes, config: Config) -> None:
-    """Make the pipes that the configuration names, with its limits."""
+    """Create the pipes listed in the configuration, with their limits."""
     settings = config.ratelimit
     for pipe in settings.pipes:
         algorithm = number_of(pipe.algorithm or settings.default_algorithm)
@@ -50,7 +50,7 @@ def declare_pipes(pipes: Pipes, config: Config) -> None:
 
 
 def open_sources(opening: Opening) -> Sources | None:
-    """The flood guard's table, if there is to be a guard."""
+    """Create the flood guard's source table; return None if bans are not used."""
     settings = opening.config.flood
     if not settings.bans:
         return None

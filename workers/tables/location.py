@@ -1,4 +1,4 @@
-"""The shared files of what is kept by users: their phones, who watches them, who waits for them."""
+"""The shared tables keyed by user: registrations, BLF subscriptions and stored requests."""
 
 from __future__ import annotations
 
@@ -11,18 +11,18 @@ from workers.settings.sections import Config
 from workers.tables.persistent import lasting
 
 LOCATION: Final = "location.table"
-WAITING: Final = 4  # places of a registered phone, that one request takes
-RINGING: Final = 2_500  # calls of which the next worker is to know, if nobody sends pushes
+WAITING: Final = 4  # a stored request needs the space of this many registrations
+RINGING: Final = 2_500  # ringing calls stored for worker recovery if push is not used
 PRIVATE_RECORDS: Final = 4_096
 
 
 def bindings_in(payload: bytes) -> int:
-    """What a stored record counts for in its table."""
+    """Return the units of a stored location record, based on its live bindings."""
     return units_of(payload, binding_count(payload))
 
 
 def private_location(config: Config, name: str) -> LocationTable:
-    """A small table of one process, gone with it: what it has fetched from a database."""
+    """Create a small process-private location table for records fetched from a database."""
     path = config.node.runtime_dir / f"{name}.private"
     path.unlink(missing_ok=True)
     table = LocationTable.create(str(path), PRIVATE_RECORDS, bytes_per_record=2_048)
@@ -31,12 +31,12 @@ def private_location(config: Config, name: str) -> LocationTable:
 
 
 def watched(config: Config) -> int:
-    """How many users may be watched, if calls are tracked."""
+    """Return the capacity of the BLF subscription table; 0 without dialog tracking."""
     return config.dialog.capacity if config.dialog.enabled else 0
 
 
 def waited_for(config: Config) -> int:
-    """For how many phones requests may wait."""
+    """Return the capacity of the table of stored requests that wait for phones."""
     return WAITING * (config.push.calls if config.push.reached else RINGING)
 
 

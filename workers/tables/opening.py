@@ -1,4 +1,4 @@
-"""How the files that processes share are opened: at a start, or found in use by an upgrade."""
+"""Declarations of how shared files are opened at startup or inherited in an upgrade."""
 
 from __future__ import annotations
 
@@ -15,16 +15,16 @@ from workers.tables.runtime_dir import read_boot_id
 
 @dataclass(frozen=True, slots=True)
 class Opening:
-    """Where the files lie, the configuration that shapes them, and what has been opened so far."""
+    """The context for opening shared files: directory, configuration and tables opened so far."""
 
     folder: Path
     config: Config
     log: Log
     boot_id: bytes = field(default_factory=read_boot_id)
-    opened: dict[str, Any] = field(default_factory=dict)  # by the fields of Tables
+    opened: dict[str, Any] = field(default_factory=dict)  # by field name of `Tables`
 
     def anew(self, name: str) -> str:
-        """Where a file is made anew, in the place of an old one."""
+        """Delete any old file with this name and return the path for a new one."""
         path = self.folder / name
         path.unlink(missing_ok=True)
         return str(path)
@@ -32,25 +32,25 @@ class Opening:
 
 @dataclass(frozen=True, slots=True)
 class SharedFile:
-    """One file that all processes of a node share.
+    """The declaration of one file that all processes of a node share.
 
-    `open` attaches it or makes it anew, and gives None where the configuration has no use for it.
-    `find` gives the same in a mapping that others use, and changes nothing in it.
+    `open` attaches or creates the file, and returns None if the configuration does not need it.
+    `find` returns the table in an inherited mapping without modifying it.
     """
 
-    field: str  # of Tables
+    field: str  # field name in `Tables`
     name: str
     open: Callable[[Opening], Any]
     find: Callable[[Arena, Config], Any]
-    lasts: bool = False  # it outlives the server
-    notes: int = 0  # as which table its changes are noted, for the database and for other nodes
+    lasts: bool = False  # survives a server restart
+    notes: int = 0  # table ID in the change ring, for storage and replication; 0: none
 
 
 def made_anew(field: str, name: str, kind: Any, *size: int) -> SharedFile:
-    """A file that every supervisor makes anew, and that no setting shapes."""
+    """Declare a shared file of fixed size that is recreated at every start."""
     return SharedFile(field, name, lambda opening: kind.create(opening.anew(name), *size), by(kind))
 
 
 def by(kind: Any) -> Callable[[Arena, Config], Any]:
-    """How a table is found whose header says all that there is to know."""
+    """Return a function that wraps an inherited mapping in a table of class `kind`."""
     return lambda arena, _: kind.over(arena)

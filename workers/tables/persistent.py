@@ -1,4 +1,4 @@
-"""Tables that outlive the server: attached and verified, resized, or put aside and begun anew."""
+"""Tables that survive a restart: attach and verify, resize, or replace a corrupt file."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ BAD_FILES: Final = 3
 COPY_BATCH: Final = 1_000
 File = TypeVar("File")
 TableType = TypeVar("TableType", bound=FileTable)
-Units = Callable[[bytes], int]  # what a record counts for in its table
+Units = Callable[[bytes], int]  # returns the units that a record adds to its table
 
 
 def lasting(
@@ -31,7 +31,7 @@ def lasting(
     units: Units,
     notes: int,
 ) -> SharedFile:
-    """A table that outlives the server; `room` is how many records it has, 0: nobody uses it."""
+    """Declare a table that survives a restart; `room` is its capacity, and 0 disables it."""
 
     def opened(opening: Opening) -> TableType | None:
         capacity = room if isinstance(room, int) else room(opening.config)
@@ -43,7 +43,7 @@ def lasting(
 def open_lasting(
     opening: Opening, name: str, kind: type[TableType], capacity: int, units: Units
 ) -> TableType:
-    """The table of a kind in a file that outlives the server."""
+    """Open or create a persistent table and resume its continuity tracking."""
     table = open_sized(opening, name, kind, capacity, units)
     resume(table, time.time())
     return table
@@ -52,7 +52,7 @@ def open_lasting(
 def open_sized(
     opening: Opening, name: str, kind: type[TableType], capacity: int, units: Units
 ) -> TableType:
-    """As it was left, with room for so many records; unchanged where they would not fit."""
+    """Open a persistent table and resize it to `capacity`, unless its records would not fit."""
     path, log = opening.folder / name, opening.log
     table = as_left(path, partial(kind.attach, boot_id=opening.boot_id), log.error)
     if table is None:
@@ -86,7 +86,7 @@ def open_sized(
 
 
 def new_table(opening: Opening, kind: type[TableType], capacity: int, path: str) -> TableType:
-    """An empty one."""
+    """Create an empty table file with a random hash seed."""
     seed, now = secrets.randbits(63), int(time.time())
     return kind.create(path, capacity, seed=seed, boot_id=opening.boot_id, created_at=now)
 
@@ -94,9 +94,9 @@ def new_table(opening: Opening, kind: type[TableType], capacity: int, path: str)
 def as_left(
     path: Path, attach: Callable[[str], File], complain: Callable[..., None]
 ) -> File | None:
-    """What was in a file; None where there is none, or one that cannot be trusted: it is put aside.
+    """Attach an existing file; return None if it is missing, or corrupt and thus renamed.
 
-    ShmRefused where it may be sound and cannot be had.
+    Raise ShmRefused if the file may be intact but cannot be opened.
     """
     if not path.exists():
         return None
@@ -110,7 +110,7 @@ def as_left(
 
 
 def put_aside(path: Path) -> Path:
-    """Rename a file that cannot be trusted to `.bad-1`, older ones to `.bad-2` and `.bad-3`."""
+    """Rename a corrupt file to `.bad-1`, moving older ones to `.bad-2` and `.bad-3`."""
     for number in range(BAD_FILES, 1, -1):
         older = Path(f"{path}.bad-{number - 1}")
         if older.exists():

@@ -1,4 +1,4 @@
-"""The runtime folder: private to one server at a time."""
+"""The runtime directory, which only one server may use at a time."""
 
 from __future__ import annotations
 
@@ -11,26 +11,26 @@ from typing import TYPE_CHECKING, Final
 
 from proxy.errors import ExitStatus, ShmError
 
-if TYPE_CHECKING:  # else whoever asks a server would load all that checks a configuration
+if TYPE_CHECKING:  # keeps control clients from importing the configuration validation
     from workers.settings.sections import Config
 
 LOCK: Final = "sipherd.lock"
 CONTROL_SOCKET: Final = "control.sock"
 HISTORY: Final = "history.ring"
-DAY: Final = "day.json"  # the last 24 hours in numbers
-MESSAGES: Final = "messages.ring"  # copies of traces, for the status page
-WEBHOOK: Final = "webhook.ring"  # events on their way to `[webhook] url`
-LOCK_WAIT_S: Final = 2.0  # how long processes of a killed supervisor may take to be gone
+DAY: Final = "day.json"  # statistics of the last 24 hours
+MESSAGES: Final = "messages.ring"  # traced messages for the status page
+WEBHOOK: Final = "webhook.ring"  # events queued for `[webhook] url`
+LOCK_WAIT_S: Final = 2.0  # time for the children of a killed supervisor to exit
 
 
 class FolderInUse(ShmError):
-    """Another server has the folder."""
+    """Another server is using the runtime directory."""
 
     exit_status = ExitStatus.IN_USE
 
 
 def prepare_folder(folder: Path) -> None:
-    """Make the runtime folder, private to this user, and see that it can be written to."""
+    """Create the private runtime directory and check that it is writable."""
     try:
         folder.mkdir(mode=0o750, parents=True, exist_ok=True)
         probe = folder / ".writable"
@@ -43,7 +43,7 @@ def prepare_folder(folder: Path) -> None:
 
 
 def lock_folder(folder: Path) -> int:
-    """Take the folder for this supervisor; its children inherit the lock and hold it as well."""
+    """Lock the runtime directory and return the lock's descriptor, which children inherit."""
     path = folder / LOCK
     try:
         fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o640)
@@ -74,13 +74,13 @@ def lock_folder(folder: Path) -> int:
 
 
 def is_in_use(folder: Path) -> bool:
-    """Whether a server runs there: the number in the file may be that of a dead one."""
+    """Return True if a server holds the directory's lock. The PID in the file may be stale."""
     try:
         fd = os.open(folder / LOCK, os.O_RDONLY | os.O_CLOEXEC)
     except (FileNotFoundError, NotADirectoryError):
         return False
     try:
-        fcntl.flock(fd, fcntl.LOCK_SH | fcntl.LOCK_NB)  # a server that starts now tries again
+        fcntl.flock(fd, fcntl.LOCK_SH | fcntl.LOCK_NB)  # a server that is starting now retries
     except BlockingIOError:
         return True
     finally:
@@ -89,15 +89,15 @@ def is_in_use(folder: Path) -> bool:
 
 
 def owner_of(folder: Path) -> int:
-    """The process number of the supervisor that runs there; 0 if there is none."""
+    """Return the PID of the supervisor that uses the directory, or 0 if there is none."""
     if not is_in_use(folder):
         return 0
     text = (folder / LOCK).read_text(encoding="ascii").strip()
-    return int(text) if text.isdigit() else 0  # it is just being written
+    return int(text) if text.isdigit() else 0  # the PID may not be written yet
 
 
 def read_boot_id() -> bytes:
-    """Which start of the machine this is: lock words of an earlier one mean nothing."""
+    """Return the kernel's boot ID, because lock state from an earlier boot is invalid."""
     try:
         text = Path("/proc/sys/kernel/random/boot_id").read_text(encoding="ascii")
     except OSError:
@@ -109,8 +109,8 @@ SECRET: Final = "secret"
 
 
 def node_secret(config: Config) -> bytes:
-    """The key of deterministic branches: from the configuration, or made once and kept."""
-    from hashlib import blake2b  # whoever only asks a server need not wait for it
+    """Return the key for computing Via branches: configured, or generated once and stored."""
+    from hashlib import blake2b  # imported late, so that control clients start faster
 
     if config.node.secret is not None:
         return blake2b(config.node.secret.encode(), digest_size=32).digest()

@@ -1,6 +1,6 @@
-"""The shared files of what policies keep, a file for each table; they outlive the server.
+"""The persistent shared files of the policy's script tables, one file per table.
 
-The flood guard has one of its own: whom it keeps out on all nodes.
+The flood guard has its own script table, which holds the cluster-wide bans.
 """
 
 from __future__ import annotations
@@ -20,12 +20,12 @@ from workers.settings.sections import Config
 from workers.tables.opening import SharedFile
 from workers.tables.persistent import lasting
 
-BANNED: Final = ""  # the name of the flood guard's own table
+BANNED: Final = ""  # name of the flood guard's ban table
 SCAN_BATCH: Final = 1_000
 
 
 def script_files(config: Config) -> list[SharedFile]:
-    """A file for each table, which is its field."""
+    """Declare a shared file for each script table, with the table's name as its field."""
     capacities = {name: each.capacity for name, each in config.tables.items()}
     if config.flood.bans:
         capacities[BANNED] = BANS
@@ -36,12 +36,12 @@ def script_files(config: Config) -> list[SharedFile]:
 
 
 def file_of(name: str) -> str:
-    """The file of a table."""
+    """Return the file name of a script table."""
     return f"table-{name}.table" if name else "bans.table"
 
 
 def ban_again(config: Config, scripts: dict[str, ScriptRecords], sources: Sources | None) -> None:
-    """Keep out who was banned when the server ended."""
+    """Restore the bans that were in effect when the server stopped."""
     if sources is None:
         return
     trusted = Trusted(config.flood.trusted)
@@ -52,5 +52,5 @@ def ban_again(config: Config, scripts: dict[str, ScriptRecords], sources: Source
 
 
 def holding(body: bytes) -> int:
-    """What a stored record counts for in its table."""
+    """Return 1 if a stored script record has a value, or 0 if it is a tombstone."""
     return int(len(read(body).parts) > 0)

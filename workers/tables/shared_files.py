@@ -1,11 +1,11 @@
-"""Everything that the processes of a node share, with one declaration for each file.
+"""The list of all files that the processes of a node share, and the code that opens them.
 
-What lasts outlives the server: it is attached and verified, and only a file that cannot be trusted
-is put aside (`.bad-1` the newest, three are kept) and begun anew. The others describe processes
-that are gone, and are made anew by every supervisor.
+Persistent files survive a restart and are attached and verified. A corrupt one is renamed (`.bad-1`
+is the newest of three) and replaced. The other files describe running processes, so every
+supervisor recreates them.
 
-An upgrade in place goes on with the files of the running version, and makes those that it lacks
-(inherited.py). So the name and the layout of a released file stay: what is new has its own file.
+An in-place upgrade keeps the files of the running version and creates the missing ones. The name
+and layout of a released file must therefore never change: new data needs a new file.
 """
 
 from __future__ import annotations
@@ -57,20 +57,20 @@ from workers.tables.users import AccessTables
 
 CHANGE_UNITS: Final = 65_536
 QUESTION_BYTES: Final = 4 << 20
-TRACED_BYTES: Final = 8 << 20  # of copies on their way to the tracer; unused ones take no memory
+TRACED_BYTES: Final = 8 << 20  # queue of traced messages; unused space takes no memory
 EVENT_BYTES: Final = 1 << 23
 EVENTS: Final = "events.ring"
 PROCESSES: Final = "processes.table"
 
 
 def open_processes(opening: Opening) -> ProcessTable:
-    """The children of a supervisor, and all that they count."""
+    """Create the process table, which holds the supervisor's children and their counters."""
     path = opening.anew(PROCESSES)
     return ProcessTable.create(path, ROWS, measures.COLUMNS, boot_id=opening.boot_id)
 
 
 def open_events(opening: Opening) -> Inbox | None:
-    """What processes want remembered; None where nobody does. It may hold some of before."""
+    """Open the queue of history and webhook events, keeping old ones; None if both are off."""
     if opening.config.control.history_hours == 0 and not opening.config.webhook.url:
         return None
     with suppress(ShmError):
@@ -108,52 +108,50 @@ OF_PLACES: Final = ("inbox-*.ring", "kept-*.set", "processes-*.table")
 
 @dataclass(slots=True)
 class Tables:
-    """The tables over the shared files, and those of each worker's place."""
+    """All shared memory tables of a node, including those of each worker slot."""
 
     location: LocationTable
     slots: ProcessTable
     places: WorkerTable
     shards: Shards
-    runs: NamedWords  # of the policy's work by the clock (proxy/shm/timed_runs.py)
-    figures: NamedWords  # what the policy counts (proxy/shm/figures.py)
+    runs: NamedWords  # run state of the policy's periodic tasks
+    figures: NamedWords  # the policy's custom counters
     pipes: Pipes
     sources: Sources | None  # None: no flood guard
     changes: ChangeRing
-    questions: Inbox  # what others want of the storage process
-    storage: Page  # what the storage process says of itself
-    events: Inbox | None  # for the history, which the timekeeper writes
-    refusals: (
-        Page  # which registrations the database has refused (proxy/storage/rejected_writes.py)
-    )
-    reloads: Page  # what has come of the last one (workers/runtime/reload_outcome.py)
-    cluster_status: Page | None  # what the clusterer says of itself; None: no [cluster]
-    cluster: ClusterPage | None  # for whom this node acts
+    questions: Inbox  # queries for the storage process
+    storage: Page  # status of the storage process
+    events: Inbox | None  # events for the history, which the timekeeper writes
+    refusals: Page  # registrations that the database rejected
+    reloads: Page  # result of the last reload
+    cluster_status: Page | None  # status of the clusterer; None: no [cluster]
+    cluster: ClusterPage | None  # sharing tag states and sync status
     gateways: GatewayTable
-    destinations: DestinationTable  # what nodes and operators have said of gateways
-    waking: LocationTable  # requests that wait for phones
-    traces: Page  # what is traced (proxy/tracing/traces.py)
-    traced: Inbox  # copies of messages for the tracer, and orders
-    trace_off: Page  # the edition in which a command has switched [trace] hep off, if one has
-    dialogs: DialogTable | None  # None: calls are not tracked
+    destinations: DestinationTable  # gateway states set by nodes and operators
+    waking: LocationTable  # stored requests that wait for phones
+    traces: Page  # the active traces
+    traced: Inbox  # traced messages and commands for the tracer
+    trace_off: Page  # configuration revision in which a command disabled [trace] hep, if any
+    dialogs: DialogTable | None  # None: dialog tracking is disabled
     profiles: ProfileTable | None
-    subscriptions: LocationTable | None  # to calls
-    answers: AnswerTable | None  # None: no database is used
+    subscriptions: LocationTable | None  # BLF subscriptions
+    answers: AnswerTable | None  # database query cache; None: no database is used
     lists: RowPage | None
     more_lists: RowPage | None
-    nonces: NonceTable | None  # None: nobody is asked who they are
-    inboxes: list[Inbox | None]  # of each place, once it has been used
+    nonces: NonceTable | None  # None: authentication is disabled
+    inboxes: list[Inbox | None]  # per worker slot, created on first use
     kept: list[DrainingCalls | None]
-    scripts: dict[str, ScriptRecords]  # what policies keep, by the names of their tables
+    scripts: dict[str, ScriptRecords]  # script tables by name
 
     @property
     def access(self) -> AccessTables | None:
-        """What is known of users, domains and addresses; None where no database is used."""
+        """The tables of users, domains and addresses; None if no database is used."""
         if self.answers is None or self.lists is None or self.more_lists is None:
             return None
         return AccessTables(self.answers, self.lists, self.more_lists, self.nonces)
 
     def open_place(self, place: int, folder: Path, size: int) -> None:
-        """Make a place ready for a worker that comes after nobody."""
+        """Create or clear the inbox and the draining call set of a slot for a new worker."""
         inbox, kept = self.inboxes[place], self.kept[place]
         if inbox is None or kept is None:
             self.inboxes[place] = Inbox.create(str(folder / inbox_file(place)), size)
@@ -163,14 +161,14 @@ class Tables:
             kept.clear()
 
     def inbox(self, place: int) -> Inbox:
-        """The inbox of a place that this process knows of."""
+        """Return the inbox of a worker slot; raise ShmError if this process has not mapped it."""
         inbox = self.inboxes[place]
         if inbox is None:
             raise ShmError(f"nobody has been in place {place} yet")
         return inbox
 
     def close(self, clean: bool) -> None:
-        """Let go of the tables; `clean` when no process was killed inside one."""
+        """Close the persistent tables. Pass `clean` if no process was killed while using one."""
         lasting = (
             *(self.location, self.dialogs, self.subscriptions, self.destinations),
             *(self.answers, self.waking, *self.scripts.values()),
@@ -184,12 +182,12 @@ class Tables:
 
 
 def inbox_file(place: int) -> str:
-    """The file of the inbox of a place."""
+    """Return the file name of a worker slot's inbox."""
     return f"inbox-{place + 1}.ring"
 
 
 def kept_file(place: int) -> str:
-    """The file of the calls that the worker in a place keeps."""
+    """Return the file name of a worker slot's set of draining calls."""
     return f"kept-{place + 1}.set"
 
 
@@ -210,7 +208,7 @@ def open_tables(config: Config, log: Log) -> Tables:
 
 
 def tables_of(opening: Opening, table_in: Callable[[SharedFile], Any]) -> Tables:
-    """The tables in all files; what changes in them is noted for those who follow it."""
+    """Open every shared file with `table_in`, and connect replicated tables to the change ring."""
     opened = opening.opened
     for file in FILES:
         opened[file.field] = table_in(file)

@@ -1,4 +1,4 @@
-"""What every process needs to speak by streams; the supervisor opens it, before the first fork."""
+"""The shared resources for stream transports, which the supervisor opens before forking."""
 
 from __future__ import annotations
 
@@ -15,15 +15,15 @@ from workers.runtime.mailbox import Mailbox
 from workers.settings.sections import Config
 from workers.system.stream_listeners import StreamListener, endpoints_of, open_listeners
 
-STREAMS: Final = "streams"  # the role of its processes
-PLACES: Final = 8  # of streams processes: those that serve, and those that are leaving
-TICKET_KEY_BYTES: Final = 80  # as OpenSSL wants it: a name, and the keys for HMAC and AES
-RING_BYTES: Final = 16 << 20  # of what workers want to be sent by one of them
+STREAMS: Final = "streams"  # role name of the streams processes
+PLACES: Final = 8  # slots for streams processes, both serving and exiting
+TICKET_KEY_BYTES: Final = 80  # OpenSSL's format: key name, HMAC key and AES key
+RING_BYTES: Final = 16 << 20  # queue of outgoing messages per streams process
 
 
 @dataclass(frozen=True, slots=True)
 class StreamTables:
-    """The listening sockets, and for each place of a process its ring and its table of flows."""
+    """The stream listeners, plus an outgoing queue and a flow table per streams process slot."""
 
     listeners: tuple[StreamListener, ...]
     mailboxes: tuple[Mailbox, ...]
@@ -32,7 +32,10 @@ class StreamTables:
 
     @classmethod
     def open(cls, config: Config) -> StreamTables | None:
-        """As the configuration wants them; None where it wants none. Raises SipherdError."""
+        """Open the configured stream listeners and tables; None if there are no listeners.
+
+        May raise SipherdError.
+        """
         listeners = open_listeners(config)
         if not listeners:
             return None
@@ -50,7 +53,7 @@ class StreamTables:
         files: Mapping[str, int],
         eventfds: tuple[int, ...],
     ) -> StreamTables:
-        """What another program had, by descriptors; the connections go on."""
+        """Rebuild the stream tables from inherited descriptors; connections stay open."""
         listeners = [
             StreamListener(int(number), transport, endpoint, socket.socket(fileno=sockets[number]))
             for number, (transport, endpoint) in zip(sockets, endpoints_of(config), strict=True)
@@ -66,31 +69,31 @@ class StreamTables:
         return cls(tuple(listeners), tuple(mailboxes), Flows(tables))
 
     def files(self) -> dict[str, int]:
-        """The descriptors of rings and tables, by name."""
+        """Return the descriptors of the queues and flow tables, by file name."""
         rings = {ring_name(n): each.fds[0] for n, each in enumerate(self.mailboxes)}
         tables = {flows_name(n): e.arena.descriptor for n, e in enumerate(self.flows.tables)}
         return rings | tables
 
     def listening(self) -> dict[str, int]:
-        """The listening sockets, by the numbers of their listeners."""
+        """Return the descriptors of the listening sockets, by listener ID."""
         return {str(each.number): each.fd for each in self.listeners}
 
     @property
     def addresses(self) -> tuple[Address, ...]:
-        """Where the listeners listen, in the order of their numbers."""
+        """The listen addresses, in order of listener ID."""
         return tuple(each.address for each in self.listeners)
 
     def stop_listening(self) -> None:
-        """In a process that takes no connections: their sockets are others'."""
+        """Close the listening sockets in a process that does not accept connections."""
         for listener in self.listeners:
             listener.sock.close()
 
 
 def ring_name(place: int) -> str:
-    """Of what workers want to be sent by the process in a place."""
+    """Return the name of the outgoing message queue of a streams process slot."""
     return f"streams-{place + 1}.ring"
 
 
 def flows_name(place: int) -> str:
-    """Of the connections of the process in a place."""
+    """Return the name of the flow table of a streams process slot."""
     return f"flows-{place + 1}.table"

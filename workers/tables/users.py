@@ -1,6 +1,6 @@
-"""The shared files about users: what the database has answered, nonces in use, small lists.
+"""The shared files for authentication: the query cache, used nonces and small database tables.
 
-All three outlive the server, so that it can start while the database is away.
+All of them survive a restart, so the server can start while the database is unreachable.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from workers.tables.persistent import as_left, new_table
 ANSWERS: Final = "answers.table"
 NONCES: Final = "nonces.table"
 LISTS: Final = "lists.page"
-MORE_LISTS: Final = "dialplan.page"  # those of later versions
+MORE_LISTS: Final = "dialplan.page"  # lists added in later versions
 DOMAINS: Final = 0
 ADDRESSES: Final = 1
 LIST_COUNT: Final = 2
@@ -34,22 +34,22 @@ File = TypeVar("File", AnswerTable, NonceTable, RowPage)
 
 @dataclass(frozen=True, slots=True)
 class AccessTables:
-    """What the workers share of the database's tables about users, domains and addresses."""
+    """The workers' shared copies of database data on users, domains and addresses."""
 
     answers: AnswerTable
     lists: RowPage
     more_lists: RowPage
-    nonces: NonceTable | None  # None: nobody is asked who they are
+    nonces: NonceTable | None  # None: authentication is disabled
 
     def list_in(self, number: int) -> tuple[RowPage, int]:
-        """Where a list is: its page, and its number there."""
+        """Return the shared file that holds list `number`, and the list's index in that file."""
         if number < LIST_COUNT:
             return self.lists, number
         return self.more_lists, number - LIST_COUNT
 
 
 def answers_of(settings: AuthSettings, tables: AccessTables) -> AnswerCache:
-    """What is kept of the database's answers, for as long as is configured."""
+    """Build the database query cache with the configured TTLs."""
     return AnswerCache(
         tables.answers,
         ttl=settings.cache_ttl,
@@ -59,7 +59,7 @@ def answers_of(settings: AuthSettings, tables: AccessTables) -> AnswerCache:
 
 
 def open_answers(opening: Opening) -> AnswerTable | None:
-    """What the database has said of users; None where no database is used, as below."""
+    """Open the shared cache of user query results; return None if no database is used."""
     if not opening.config.uses_storage:
         return None
     capacity = opening.config.auth.cache
@@ -69,7 +69,7 @@ def open_answers(opening: Opening) -> AnswerTable | None:
 
 
 def open_lists(name: str, count: int, opening: Opening) -> RowPage | None:
-    """Small tables of the database, read whole."""
+    """Open a file of complete small database tables; return None if no database is used."""
     room = opening.config.storage.list_bytes
 
     def create(path: str) -> RowPage:
@@ -81,7 +81,7 @@ def open_lists(name: str, count: int, opening: Opening) -> RowPage | None:
 
 
 def open_nonces(opening: Opening) -> NonceTable | None:
-    """The nonces that have been used; None where nobody is asked who they are."""
+    """Open the nonce table; return None unless authentication and a database are in use."""
     auth = opening.config.auth
 
     def create(path: str) -> NonceTable:
@@ -94,7 +94,7 @@ def open_nonces(opening: Opening) -> NonceTable | None:
 
 
 def _fits(nonces: NonceTable, auth: AuthSettings) -> bool:
-    """Whether a file of nonces is as large as configured, and forgets as soon."""
+    """Return True if a nonce table has the configured capacity and nonce lifetime."""
     half_too_large = nonces.capacity >= 2 * max(auth.nonces, 10)
     same = nonces.lifetime_ms == auth.nonce_lifetime * 1_000
     return same and nonces.capacity >= auth.nonces and not half_too_large
@@ -107,7 +107,10 @@ def _open(
     create: Callable[[str], File],
     fits: Callable[[File], bool],
 ) -> File:
-    """An old file where it can be trusted and fits, else a new one: all in it can be had again."""
+    """Reuse an existing file if it is valid and fits; otherwise create an empty one.
+
+    Its contents can always be fetched again.
+    """
     file = as_left(opening.folder / name, attach, opening.log.error)
     if file is not None:
         if fits(file):

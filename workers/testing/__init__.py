@@ -1,1 +1,1 @@
-"""What tests a policy without a server."""
+"""Tools for testing a policy without a running server."""

@@ -1,4 +1,4 @@
-"""What a policy under test has of a configuration: the same as a worker that serves by it."""
+"""Applies a configuration to a policy under test in the same way as a real worker does."""
 
 from __future__ import annotations
 
@@ -39,15 +39,16 @@ from workers.settings.sections import Config
 from workers.tables.limits import timing_of
 from workers.testing.fake_worker import FakeWorker
 
-WAITING: Final = 100  # requests for phones that sleep
+WAITING: Final = 100  # capacity for requests that wait for a push notification
 PIPES: Final = 1_000
-RECORDS: Final = 1_000  # of a table
+RECORDS: Final = 1_000  # maximum entries per script table
 CONNECTION: Final = re.compile(rb"c=IN IP[46] [^\r\n ]+")
-STORED: Final = MediaSettings(rtpengine=("192.0.2.200:2223",))  # for those of a database
+# substitute for media relays defined in a database
+STORED: Final = MediaSettings(rtpengine=("192.0.2.200:2223",))
 
 
 def options_for(config: Config) -> dict[str, Any]:
-    """What a FakeWorker is made with to serve by a configuration."""
+    """Return the `FakeWorker` keyword arguments that correspond to a configuration."""
     streams = [
         f"{transport}:{each}={each.advertised or each}"
         for transport, endpoints in config.listen.by_transport.items()
@@ -59,14 +60,14 @@ def options_for(config: Config) -> dict[str, Any]:
         "streams": tuple(streams),
         "domains": tuple(each.lower().encode() for each in config.node.domains),
         **options_of(config),
-        "expires_jitter": 0.0,  # a test knows what comes
+        "expires_jitter": 0.0,  # keep tests deterministic
     }
 
 
 def settle(
     config: Config, world: FakeWorker, folder: Path, web: dict[str, tuple[int, bytes]]
 ) -> None:
-    """Give a worker what else the configuration says."""
+    """Apply the limits, script tables, push and media settings to a `FakeWorker`."""
     worker = world.worker
     use_limits(config, worker)
     pipes = Pipes.create(None, PIPES, timing_of(config.ratelimit))
@@ -88,7 +89,7 @@ def settle(
 
 
 def run_by_the_clock(world: FakeWorker) -> None:
-    """Let a policy's work begin as time passes."""
+    """Make a policy's periodic tasks run as the simulated clock advances."""
     runs = TimedRuns(NamedWords.create(None, 2 * SCRIPT_TIMERS), 0)
     works = TimedWork(world.worker, runs, lambda row: True, lambda tag: True)
     works.use(world.script.works)
@@ -97,21 +98,21 @@ def run_by_the_clock(world: FakeWorker) -> None:
 
 
 class Second(Timed):
-    """What a worker does once a second."""
+    """Timer that runs a policy's due periodic tasks once per simulated second."""
 
     def __init__(self, worker: WorkerContext, works: TimedWork) -> None:
         self._worker = worker
         self._works = works
 
     def fire(self, timer: int, now: float) -> None:
-        """One has passed; none the first time, as nothing runs before the test lets it."""
+        """Run the due tasks, except on the initial call, and restart the timer."""
         if timer:
             self._works.look()
         self._worker.layer.timers.start(now, 1.0, self, 1)
 
 
 class AnyTables(dict[str, ScriptTable]):
-    """What a policy keeps for which there is no configuration."""
+    """Script tables for a policy tested without a configuration, created on first use."""
 
     def __init__(self, worker: WorkerContext, folder: Path) -> None:
         super().__init__()
@@ -119,7 +120,7 @@ class AnyTables(dict[str, ScriptTable]):
         self._folder = folder
 
     def __missing__(self, name: str) -> ScriptTable:
-        """It is declared by being asked for."""
+        """Create the script table `name` on first access."""
         records = ScriptRecords.create(str(self._folder / f"{name}.table"), RECORDS)
         config = Config(tables={name: TableSettings()})
         self.update(tables_of(config, {name: records}, self._worker))
@@ -127,7 +128,7 @@ class AnyTables(dict[str, ScriptTable]):
 
 
 class FakeFigures(dict[str, int]):
-    """What a policy counts; without a configuration it may count anything."""
+    """A policy's custom counters; without a configuration, any name is accepted."""
 
     def __init__(self, names: Iterable[str] | None = None) -> None:
         super().__init__(dict.fromkeys(names or (), 0))
@@ -139,24 +140,24 @@ class FakeFigures(dict[str, int]):
         return 0
 
     def count(self, name: str, by: int) -> None:
-        """Add to one."""
+        """Add `by` to the counter `name`."""
         self[name] += by
 
 
 class FakeBans(dict[str, float]):
-    """Whom a policy has banned, and for how many seconds."""
+    """The addresses that a policy under test has banned, with the duration in seconds."""
 
     def ban(self, address: str, seconds: float) -> bool:
-        """Note it."""
+        """Record the ban and return True."""
         self[address] = seconds
         return True
 
     def note_wrong_password(self, address: str) -> None:
-        """Nobody is banned for that here."""
+        """Do nothing: wrong passwords cause no bans in policy tests."""
 
 
 class FakeEngines:
-    """The media engines of a policy under test: what passes one names its address."""
+    """Fake rtpengine for policy tests: rewrites the SDP connection address to its own."""
 
     def __init__(self, world: FakeWorker, settings: MediaSettings) -> None:
         worker = world.worker
@@ -168,7 +169,7 @@ class FakeEngines:
         worker.features[Anchoring].music = settings.music
 
     def _answer(self, engine: str, datagram: bytes) -> None:
-        """What rtpengine says, at once."""
+        """Respond immediately to an ng protocol command, as rtpengine would."""
         cookie, _, body = datagram.partition(b" ")
         text = decoded(body).get(b"sdp", b"")
         host = engine.rpartition(":")[0].strip("[]")

@@ -1,4 +1,4 @@
-"""Gateways for a policy under test, as [gateways] has them."""
+"""Gateways for a policy under test, defined as in `[gateways]`."""
 
 from __future__ import annotations
 
@@ -23,12 +23,12 @@ from workers.settings.gateways import GatewaySetSettings
 if TYPE_CHECKING:
     from workers.testing.fake_worker import FakeWorker
 
-ELSEWHERE: Final = 2  # the node that has the calls which a test gives to a gateway
+ELSEWHERE: Final = 2  # ID of the fictitious node that carries a gateway's simulated calls
 FOR_EVER: Final = 2**31 - 1
 
 
 class FakeGateways:
-    """The gateways of a policy under test, which may be down, full or switched off."""
+    """The gateways of a policy under test, which can be marked down, full or disabled."""
 
     def __init__(
         self,
@@ -50,7 +50,7 @@ class FakeGateways:
         GatewayAddresses(world.worker).look()
 
     def play(self, name: str, up: bool | None, enabled: bool | None, calls: int | None) -> None:
-        """Let a gateway be down or up, switched off or on, or have so many calls."""
+        """Set a gateway's up state, enabled flag and call count; None leaves a value unchanged."""
         row = self._table.find(name.encode())
         if row < 0:
             raise SipherdError(f"there is no gateway {name}")
@@ -71,7 +71,7 @@ class FakeGateways:
 
 
 def router_of(gateways: Gateways, routes: Mapping[str, Sequence[str]]) -> Router:
-    """What `request.routes()` finds: the gateways of each prefix, in this order."""
+    """Build the router behind `request.routes()` from ordered gateway names per prefix."""
     rules = {}
     for number, (prefix, names) in enumerate(routes.items()):
         for name in names:

@@ -1,7 +1,7 @@
-"""A proxy core with a policy and without sockets: time, names and datagrams are given to it.
+"""A proxy core with a policy but no sockets: tests supply time, DNS and datagrams.
 
-What a worker does around the core, played by hand: the tests of this project and `policy_kit.py`
-stand on it.
+It simulates what a worker does around the core. This project's tests and `PolicyKit` are built on
+it.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ WALL_MS: Final = 1_700_000_000_000
 
 
 class KeptLog:
-    """Keeps events to look at."""
+    """Logger that stores log lines and history events in memory for tests to inspect."""
 
     remembers = True
 
@@ -62,32 +62,32 @@ class KeptLog:
         self.events: list[tuple[str, str, dict[str, object]]] = []
 
     def keep(self, event: Event) -> None:
-        """Something for the history."""
+        """Store a history event."""
         self.kept.append(event)
 
     def debug(self, event: str, **fields: object) -> None:
-        """A line of level debug."""
+        """Store a debug-level log line."""
         self.events.append(("debug", event, fields))
 
     def info(self, event: str, **fields: object) -> None:
-        """A line of level info."""
+        """Store an info-level log line."""
         self.events.append(("info", event, fields))
 
     def warning(self, event: str, **fields: object) -> None:
-        """A line of level warning."""
+        """Store a warning-level log line."""
         self.events.append(("warning", event, fields))
 
     def error(self, event: str, **fields: object) -> None:
-        """A line of level error, which pytest shows with a test that fails."""
+        """Store an error-level log line and print it, so that pytest shows it on failure."""
         self.events.append(("error", event, fields))
         print(f"{event}:", *(f"{name}={value}" for name, value in fields.items()), file=sys.stderr)
 
 
 class FakeWorker:
-    """One node without sockets: `deliver` puts a datagram in and gives what comes out.
+    """A simulated node without sockets: `deliver` takes a datagram and returns what is sent.
 
-    `names` is what the DNS says, `dialogs` how calls are tracked if they are, `cluster` what the
-    clusterer says if there is one; other keywords are rules of the registrar.
+    `names` holds the DNS records, `dialogs` enables dialog tracking and `cluster` supplies the
+    cluster state; other keywords are registrar rules.
     """
 
     def __init__(
@@ -95,7 +95,7 @@ class FakeWorker:
         folder: Path,
         script: Script,
         listeners: tuple[str, ...] = ("192.0.2.100:5060",),
-        streams: tuple[str, ...] = (),  # as listeners, behind tcp:, tls:, ws: or wss:
+        streams: tuple[str, ...] = (),  # like listeners, prefixed with tcp:, tls:, ws: or wss:
         domains: tuple[bytes, ...] = (b"example.com",),
         capacity: int = 1000,
         names: dict[bytes, tuple[Address, ...]] | None = None,
@@ -134,18 +134,18 @@ class FakeWorker:
         self.now = self.started = 1000.0
         self.unreachable: set[Address] = set()
         self.dns_waits = False
-        self.trying_after = 0.0  # at once: what a test gets first is always the 100
-        self.cores: list[ProxyCore] = []  # the last one lives
+        self.trying_after = 0.0  # no delay, so a test always gets the 100 Trying first
+        self.cores: list[ProxyCore] = []  # the last one is current
         self.questions: list[tuple[bytes, bytes, Callable[[Any], None]]] = []
         self.start_worker()
 
     @property
     def core(self) -> ProxyCore:
-        """The core of the worker that lives; dead ones are kept, as nothing has freed them."""
+        """The current worker's `ProxyCore`; earlier ones are kept, as a kill frees nothing."""
         return self.cores[-1]
 
     def start_worker(self) -> None:
-        """A worker that knows of no transaction, as after a kill -9."""
+        """Start a fresh worker with no transaction state, as after a kill -9."""
         self.layer = TransactionLayer(TimerConfig(), self.capacity)
         several = len(self.listeners) > 1
         ways = self.ways if several else None
@@ -180,13 +180,13 @@ class FakeWorker:
         self.tell_time()
 
     def ways(self, to: Address) -> int:
-        """The listeners in the network of an address, which is its first three bytes here."""
+        """Return a bitmask of the listeners in the same /24 network as `to`."""
         network = to.host.rpartition(b".")[0]
         here = enumerate(self.listeners)
         return sum(1 << i for i, one in here if network and one.host.startswith(network + b"."))
 
     def tracker(self, settings: DialogSettings, worker: WorkerContext) -> Tracker:
-        """What tracks dialogs, by `[dialog]`."""
+        """Create a dialog tracker from `[dialog]` settings."""
         profiles = Profiles(self.members, settings.profiles, settings.profiles_no_value)
         rules = rules_from(settings, node=self.node, timer_c=181)
         store = DialogStore(
@@ -195,13 +195,13 @@ class FakeWorker:
         return Tracker(store)
 
     def tell_time(self) -> None:
-        """Set the node's clocks to `now`."""
+        """Set the worker's clocks to the simulated time `now`."""
         self.worker.set_time(self.now, WALL_MS + round((self.now - 1000.0) * 1000))
 
     def resolve(
         self, host: bytes, port: int, transport: bytes, callback: Callable[[Any], None]
     ) -> None:
-        """The resolver: what `names` says, at once or when `answer_dns` is called."""
+        """Resolve a host from `names`, immediately or, with `dns_waits`, in `answer_dns`."""
         known = known_hop(NextHop(host, port, transport))
         if known is not None:
             callback(Located((known,)))
@@ -211,7 +211,7 @@ class FakeWorker:
             self.answer_dns()
 
     def answer_dns(self) -> None:
-        """Answer what the resolver has been asked."""
+        """Complete all pending DNS queries."""
         questions, self.questions = self.questions, []
         for host, transport, callback in questions:
             found = self.names.get(host, ())
@@ -221,12 +221,12 @@ class FakeWorker:
             callback(Located(found, "" if found else "no such name"))
 
     def deliver(self, data: bytes, source: Address, listener: int = 0) -> list[Sent]:
-        """One datagram from the network; what the proxy sends because of it."""
+        """Deliver a datagram to the proxy and return the messages it sends as a result."""
         self.core.receive(data, source, listener)
         return self.collect()
 
     def collect(self) -> list[Sent]:
-        """Empty the outbox; what goes to an unreachable address comes back as a failure."""
+        """Return the messages in the outbox; unreachable destinations get a transport error."""
         sent: list[Sent] = []
         while self.layer.outbox:
             outbox, self.layer.outbox = self.layer.outbox, []
@@ -239,7 +239,7 @@ class FakeWorker:
         return sent
 
     def wait(self, seconds: float) -> list[Sent]:
-        """Let time pass, each timer firing at its moment."""
+        """Advance the simulated clock, firing timers on time; return the messages sent."""
         end = self.now + seconds
         sent: list[Sent] = []
         while True:
@@ -255,12 +255,12 @@ class FakeWorker:
         return sent
 
     def left(self) -> tuple[int, int, int]:
-        """How many server and client transactions and timers there are."""
+        """Return the numbers of server transactions, client transactions and timers."""
         layer = self.layer
         return len(layer.servers), len(layer.clients), len(layer.timers)
 
     def count(self, name: str) -> int:
-        """A statistic by its OpenSIPS name."""
+        """Return the value of a statistic, given its OpenSIPS name."""
         return self.slots.total(ids.BY_NAME[name])
 
 
@@ -275,7 +275,7 @@ class Sent:
 
     @property
     def message(self) -> Message:
-        """It, parsed."""
+        """The datagram parsed as a SIP message."""
         return parse(self.data)
 
     @property
@@ -287,7 +287,7 @@ class Sent:
         return f"{message.status} {message.reason.decode()}"
 
     def header(self, name: str) -> str | None:
-        """The first value of a header, None when there is none."""
+        """Return the first value of a header, or None if it is absent."""
         found = self.message.named(name.encode())
         return found[0].decode() if found else None
 
@@ -298,7 +298,7 @@ class Sent:
 
 
 def address(text: str) -> Address:
-    """An Address from host:port or [host]:port, perhaps with `;transport=tls` behind it."""
+    """Parse host:port or [host]:port, with an optional `;transport=`, into an `Address`."""
     if reached := address_reached(text.encode()):
         return reached
     host, _, port = text.rpartition(":")

@@ -1,17 +1,17 @@
-"""Tries out a routing script: put requests in, look at what would be sent. No network, no server.
+"""Tests a policy without a network or a server: inject requests, inspect what is sent.
 
     kit = PolicyKit("routing.py", domains=["example.com"])
     kit.register("sip:bob@example.com", "sip:bob@192.0.2.2:5060")
     trying, invite = kit.request("INVITE", "sip:bob@example.com")
     kit.answer(invite, 486)
 
-With the configuration that the script is written for, all of it holds: domains, passwords,
-gateways, limits, media engines. What stands in the database is said beside it:
+With a configuration file, its domains, authentication, gateways, limits and media relays all apply.
+Data that would come from the database is passed as arguments:
 
     kit = PolicyKit(settings="sipherd.toml", users={"alice": "secret"})
     kit = PolicyKit("routing.py", settings="sipherd.toml", gateways={"lb:1": {"members": {...}}})
 
-The clock stands still until `advance`. docs/policy.md has a whole example.
+The clock only moves with `advance`. docs/policy.md has a complete example.
 """
 
 from __future__ import annotations
@@ -74,7 +74,10 @@ Headers = Mapping[str, str]
 
 
 class FakeDatabase:
-    """What a script's `sql_query` reads: fill it with `script`, let it be `away`."""
+    """In-memory database behind a policy's `sql_query`.
+
+    Fill it with `script`; set `away` to simulate an outage.
+    """
 
     def __init__(self) -> None:
         self.connection = sqlite3.connect(":memory:")
@@ -82,11 +85,11 @@ class FakeDatabase:
         self.asked: list[tuple[str, dict[str, object]]] = []
 
     def script(self, statements: str) -> None:
-        """Run SQL: CREATE TABLE, INSERT."""
+        """Run SQL statements such as CREATE TABLE and INSERT to fill the database."""
         self.connection.executescript(statements)
 
     def ask(self, kind: int, fields: Fields, pending: Pending, seconds: float) -> None:
-        """Answer at once."""
+        """Record a policy's SQL query and finish `pending` with its result immediately."""
         _, statement, values = decode_query(fields)
         self.asked.append((statement, dict(values)))
         pending.finish(self.answer(statement, dict(values), kind == Kind.CHANGE))
@@ -94,7 +97,7 @@ class FakeDatabase:
     def answer(
         self, statement: str, values: dict[str, object], changes: bool = False
     ) -> StorageResult:
-        """What the process `storage` would answer."""
+        """Execute an SQL statement and return the result as the storage process would."""
         if self.away:
             return StorageResult(Status.UNAVAILABLE, [])
         try:
@@ -113,31 +116,31 @@ class FakeDatabase:
         )
 
 
-CALLS: Final = 1_000  # that are tracked: enough for a test, whatever a server has room for
+CALLS: Final = 1_000  # dialog capacity in tests, regardless of the configured one
 TABLE_ENTRIES: Final = 1_000
 _FIELD: Final = re.compile(rb'(\w+)=("[^"]*"|[^,]*)')
 
 
 class FakeRows(NamedTuple):
-    """What the process `storage` would answer."""
+    """A query result in the form that the storage process returns."""
 
     status: int
     rows: list[list[bytes | None]]
 
 
 class Users:
-    """Passwords by name, and the users behind aliases: `aliases["sip:100@…"] = "sip:bob@…"`."""
+    """Fake subscriber database: passwords by user name, and alias URIs mapped to user URIs."""
 
     def __init__(self, passwords: dict[str, str]) -> None:
         self.passwords = passwords
         self.aliases: dict[str, str] = {}
 
     def ask(self, kind: bytes, fields: list[bytes | None], pending: Pending) -> None:
-        """Answer at once."""
+        """Finish a subscriber or alias query immediately."""
         pending.finish(FakeRows(0, self.rows(kind, fields)))
 
     def rows(self, kind: bytes, fields: list[bytes | None]) -> list[list[bytes | None]]:
-        """The rows of a question, as the database has them."""
+        """Return the rows that the database would have for a subscriber or alias query."""
         name, domain = ((field or b"").decode() for field in fields[:2])
         if kind == SUBSCRIBER and name in self.passwords:
             return [[name.encode(), fields[1], self.passwords[name].encode(), None, None, None]]
@@ -148,8 +151,8 @@ class Users:
 
 
 def guard(world: FakeWorker, users: Users, config: Config, folder: Path) -> None:
-    """Ask for passwords, as `[auth]` says, with these users."""
-    # Users of a kit have plain passwords.
+    """Enable digest authentication in a `FakeWorker`, with the `[auth]` settings and `users`."""
+    # Test users have plaintext passwords.
     settings = config.auth.model_copy(update={"calculate_ha1": True})
     config = config.model_copy(update={"auth": settings})
     worker = world.worker
@@ -168,7 +171,7 @@ def guard(world: FakeWorker, users: Users, config: Config, folder: Path) -> None
 
 
 def _asks_for_password(answer: Message) -> bool:
-    """Whether this is a challenge; a policy may refuse with the same status and no nonce."""
+    """Return True for a digest challenge; a policy may also send 401 or 407 without one."""
     header = {401: b"WWW-Authenticate", 407: b"Proxy-Authenticate"}.get(answer.status)
     return header is not None and bool(answer.named(header))
 
@@ -176,7 +179,7 @@ def _asks_for_password(answer: Message) -> bool:
 def credentials(
     challenge: Message, method: str, uri: str, user: str, password: str, nc: int = 1
 ) -> str:
-    """The header line by which a phone answers a 401 or 407 (RFC 7616), by MD5 if it may."""
+    """Build the (Proxy-)Authorization line for a 401 or 407 (RFC 7616), preferring MD5."""
     name = "Authorization" if challenge.status == 401 else "Proxy-Authorization"
     header = b"WWW-Authenticate" if challenge.status == 401 else b"Proxy-Authenticate"
     offers = [
@@ -201,27 +204,27 @@ def credentials(
 
 
 def digest_by(algorithm: str, text: str) -> str:
-    """The digest by one of the algorithms of RFC 8760."""
+    """Return the hex digest of `text` with one of the RFC 8760 algorithms."""
     name = {"SHA-256": "sha256", "SHA-512-256": "sha512_256"}.get(algorithm, "md5")
     return hashlib.new(name, text.encode(), usedforsecurity=False).hexdigest()
 
 
 def md5(text: str) -> str:
-    """The digest that half the world's phones still want."""
+    """Return the MD5 hex digest of `text`."""
     return digest_by("MD5", text)
 
 
 class Web(Lookups):
-    """The web servers that a script asks: what is not in `answers` cannot be reached."""
+    """Fake HTTP servers for a policy's lookups; URLs not in `answers` are unreachable."""
 
-    def __init__(self) -> None:  # asks nobody
+    def __init__(self) -> None:  # makes no real requests
         self.answers: dict[str, tuple[int, bytes]] = {}
         self.asked: list[tuple[str, bytes | None]] = []
 
     def ask(
         self, url: str, body: bytes | None, content_type: str, seconds: float, now: float
     ) -> HttpLookup:
-        """Answer at once."""
+        """Record an HTTP request and return a lookup that is already finished."""
         self.asked.append((url, body))
         lookup = HttpLookup()
         found = self.answers.get(url)
@@ -232,7 +235,7 @@ class Web(Lookups):
 def tracking(
     settings: DialogSettings, profiles: Sequence[str] | None, is_needed: bool
 ) -> DialogSettings | None:
-    """How calls are tracked; None: they are not."""
+    """Return the dialog settings for a test, or None if dialog tracking is off."""
     more: dict[str, object] = {"capacity": CALLS}
     if profiles is not None:
         more["profiles"] = tuple(profiles)
@@ -241,10 +244,10 @@ def tracking(
 
 
 class PolicyKit:
-    """One proxy with a script, and whoever speaks to it.
+    """Test harness that runs a policy in a simulated proxy and plays the user agents.
 
-    `web.answers["http://..."] = (200, b"...")` is what a look-up of the script gets,
-    `database.script("CREATE TABLE ...; INSERT ...")` fills the database that it reads.
+    `web.answers["http://..."] = (200, b"...")` sets the result of an HTTP lookup;
+    `database.script("CREATE TABLE ...; INSERT ...")` fills the database that the policy queries.
     """
 
     def __init__(
@@ -260,12 +263,13 @@ class PolicyKit:
         gateways: Mapping[str, Mapping[str, Any]] | None = None,
         routes: Mapping[str, Sequence[str]] | None = None,
     ) -> None:
-        """`settings`: a configuration file. The others say what it does not, or stand before it.
+        """Load a policy into a simulated proxy.
 
-        `names`: what the DNS says, host name to addresses with ports. `users`: names and
-        passwords; with it, authentication is on. `profiles`: those with a value; with it, dialogs
-        are tracked. `gateways`: sets by their names, as in [gateways]; with them as well. `routes`:
-        the names of the gateways for each prefix, in order, as dr_rules has them.
+        `settings` is a configuration file; the other arguments add to it or override it. `names`
+        maps DNS host names to addresses with ports. `users` maps user names to passwords and
+        enables authentication. `profiles` lists dialog profiles with a value and enables dialog
+        tracking. `gateways` defines gateway sets by name, as in [gateways], and also enables dialog
+        tracking. `routes` lists the gateway names for each prefix, in order, as dr_rules does.
         """
         config = Config() if settings is None else load(Path(settings))
         options = {} if settings is None else options_for(config)
@@ -308,12 +312,12 @@ class PolicyKit:
         self._callees: dict[tuple[bytes, int], list[tuple[bytes, bytes]]] = {}
         self._invites: list[tuple[Message, Address, int]] = []
 
-    # -- before the test ------------------------------------------------------------------------
+    # -- test set-up ----------------------------------------------------------------------------
 
     def register(
         self, aor: str, contact: str, *, source: str = "", q: str = "", path: str = ""
     ) -> None:
-        """Put a phone into the location table; the script is not asked."""
+        """Add a binding to the location table without running the policy."""
         lines = [f"Contact: <{contact}>" + (f";q={q}" if q else ""), "Expires: 3600"]
         lines += [f"Path: {path}", "Supported: path"] if path else []
         domain = aor.rpartition("@")[2]
@@ -328,7 +332,7 @@ class PolicyKit:
             raise SipherdError(f"{contact} cannot be registered: {result.reason.decode()}")
 
     def add_address(self, group: int, network: str, *, info: str = "", port: int = 0) -> None:
-        """A row of the table `address`: a network such as 192.0.2.0/24, or one address."""
+        """Add a row to the `address` table: a network such as 192.0.2.0/24, or one address."""
         ip, _, mask = network.partition("/")
         bits = mask or ("128" if ":" in ip else "32")
         row = [str(group), ip, bits, str(port), "any", None, info]
@@ -338,7 +342,7 @@ class PolicyKit:
     def add_rule(
         self, match: str, replacement: str = "", *, plan: int = 1, attrs: str = ""
     ) -> None:
-        """A row of the table `dialplan`: an expression, and what becomes of what it takes apart."""
+        """Add a row to the `dialplan` table: a regular expression and its replacement."""
         row = [str(plan), "0", "1", match, "0", match, replacement, None, "0", attrs]
         self._rules.append([None if each is None else each.encode() for each in row])
         self.world.worker.features[Toolbox].dialplan.replace(self._rules)
@@ -351,13 +355,16 @@ class PolicyKit:
         enabled: bool | None = None,
         calls: int | None = None,
     ) -> None:
-        """Let a gateway be down or up, switched off or on, or have so many calls."""
+        """Mark a gateway as up or down, enable or disable it, or set its number of calls."""
         self._gateways.play(name, up, enabled, calls)
 
-    # -- what comes in --------------------------------------------------------------------------
+    # -- incoming messages ----------------------------------------------------------------------
 
     def receive(self, text: str | bytes, *, source: str = CALLER, listener: int = 0) -> list[Sent]:
-        """A message as it stands in a trace; line ends and the last blank line are seen to."""
+        """Deliver a raw SIP message, as copied from a trace, and return what the proxy sends.
+
+        For a str, the line endings and the final blank line are corrected.
+        """
         data = text if isinstance(text, bytes) else as_datagram(text)
         return self._send(data, address(source), listener)
 
@@ -373,7 +380,10 @@ class PolicyKit:
         password: str = "",
         listener: int = 0,
     ) -> list[Sent]:
-        """A request outside a dialog, by the book; with a password it answers a challenge."""
+        """Send a well-formed out-of-dialog request and return what the proxy sends.
+
+        With `password`, the request is repeated with credentials if it is challenged.
+        """
         lines = [f"{name}: {value}" for name, value in (headers or {}).items()]
         if method == "INVITE" and not any(name.lower() == "contact" for name in headers or {}):
             user = caller.partition(":")[2].partition("@")[0]
@@ -390,7 +400,7 @@ class PolicyKit:
     def answer(
         self, sent: Sent, status: int, reason: str = "", *, headers: Headers | None = None
     ) -> list[Sent]:
-        """Whoever got the request `sent` answers it."""
+        """Respond to the forwarded request `sent` and return what the proxy sends."""
         request = sent.message
         to = (request.header(TO) or b"").decode()
         if not request.to_tag and status > 100:
@@ -408,12 +418,14 @@ class PolicyKit:
         return self._deliver(text.encode(), sent.to, sent.listener)
 
     def hang_up(self) -> list[Sent]:
-        """The caller of the last INVITE sends CANCEL."""
+        """Send a CANCEL for the last INVITE and return what the proxy sends."""
         invite, source, listener = self._invites[-1]
         return self._deliver(cancel_for(invite), source, listener)
 
     def follow_up(self, answer: Sent, method: str, *, listener: int = 0) -> list[Sent]:
-        """Whoever got the 2xx `answer` sends a request inside the dialog, such as ACK or BYE."""
+        """Send an in-dialog request, such as ACK or BYE, from the caller that got the 2xx
+        `answer`.
+        """
         message = answer.message
         routes = [value.decode() for value in message.values(RECORD_ROUTE)][::-1]
         target = parse_contacts(message.headers(CONTACT))[0].uri.decode()
@@ -434,23 +446,23 @@ class PolicyKit:
         return self._send(text.encode(), answer.to, listener)
 
     def advance(self, seconds: float) -> list[Sent]:
-        """Let time pass; every timer fires at its moment."""
+        """Advance the clock, firing timers on time, and return what the proxy sends."""
         return self._acknowledged(self.world.wait(seconds))
 
-    # -- what has come of it --------------------------------------------------------------------
+    # -- results --------------------------------------------------------------------------------
 
     def count(self, statistic: str) -> int:
-        """A statistic, such as `sipherd:policy_errors`."""
+        """Return the value of a statistic, such as `sipherd:policy_errors`."""
         group, _, name = statistic.partition(":")
         return self._figures[name] if group == "policy" else self.world.count(statistic)
 
     @property
     def log(self) -> list[str]:
-        """The events of the log: their phrases and fields."""
+        """The logged lines, each as its event phrase and fields."""
         return [f"{event} {fields}" for _, event, fields in self.world.log.events]
 
     def _tag_of(self, request: Message, to: Address) -> str:
-        """Each callee of a call has its own (RFC 3261 §8.2.6.2), also behind one address."""
+        """Return a To tag unique to each callee (RFC 3261 §8.2.6.2), even behind one address."""
         known = self._callees.setdefault((request.call_id, to.port), [])
         callee = (to.host, request.request_uri)
         if callee not in known:
@@ -459,9 +471,9 @@ class PolicyKit:
         return f"callee-{to.port}-{place + 1}" if place else f"callee-{to.port}"
 
     def _send(self, data: bytes, source: Address, listener: int) -> list[Sent]:
-        """Whoever sends an INVITE remembers it."""
+        """Deliver a request, remembering INVITEs for a later CANCEL or ACK."""
         if data.startswith(b"INVITE "):
-            with suppress(BadMessage):  # nobody cancels that, or acknowledges its refusal
+            with suppress(BadMessage):  # a malformed INVITE gets neither CANCEL nor ACK
                 self._invites.append((parse(data), source, listener))
         return self._deliver(data, source, listener)
 
@@ -471,11 +483,11 @@ class PolicyKit:
         return self._acknowledged(self.world.deliver(data, source, listener))
 
     def _acknowledged(self, sent: list[Sent]) -> list[Sent]:
-        """Callers acknowledge failures, as any does."""
+        """Send the caller's ACK for each INVITE failure response in `sent`, and return `sent`."""
         for one in sent:
             try:
                 message = one.message
-            except BadMessage:  # a 400 repeats what was wrong
+            except BadMessage:  # a 400 echoes the malformed headers
                 continue
             if message.is_request or message.status < 300 or message.cseq_method != "INVITE":
                 continue
@@ -510,13 +522,13 @@ class PolicyKit:
 
 
 def via_of(sender: Address, number: int) -> str:
-    """The Via line of a request from there."""
+    """Build the Via header line for a request from `sender`."""
     way, place = TRANSPORTS[sender.transport].decode().upper(), sender.hostport.decode()
     return f"Via: SIP/2.0/{way} {place};branch=z9hG4bK-kit-{number};rport"
 
 
 def as_datagram(text: str) -> bytes:
-    """A message written with ordinary line ends, perhaps indented."""
+    """Convert a possibly indented message with LF line endings into a SIP datagram."""
     lines = textwrap.dedent(text).lstrip("\n").replace("\r\n", "\n")
     head, blank, body = lines.partition("\n\n")
     if not blank:

@@ -1,1 +1,1 @@
-"""The timekeeper: lets registrations and calls expire, and writes call records."""
+"""The timekeeper process: expires registrations and dialogs, and writes CDRs."""

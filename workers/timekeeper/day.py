@@ -1,4 +1,4 @@
-"""The last 24 hours in a few numbers, for the curves of the status page."""
+"""Collects the last 24 hours of metric samples for the status page's graphs."""
 
 from __future__ import annotations
 
@@ -16,17 +16,17 @@ LOOK_S: Final = 10
 
 
 class DayKeeper:
-    """Begins a sample every five minutes, and keeps a day of them in a file."""
+    """Starts a new metric sample every five minutes and stores one day of them in a file."""
 
     def __init__(self, child: Child) -> None:
         self._child = child
         self._path: Path = child.config.node.runtime_dir / DAY
         self._samples = samples_in(self._path)
         self._look_at = 0
-        self.failures = 0  # since the last look
+        self.failures = 0  # since the last update
 
     def tick(self, wall: int) -> None:
-        """Look how things are, now and then; a clock that was set back begins anew."""
+        """Update the current sample every `LOOK_S` seconds; drop samples dated in the future."""
         if self._look_at - LOOK_S <= wall < self._look_at:
             return
         self._look_at = wall + LOOK_S
@@ -45,7 +45,7 @@ class DayKeeper:
             self._write()
 
     def _write(self) -> None:
-        """Replace the file; a full disk costs the curves, and no more."""
+        """Replace the sample file atomically; on failure, only log a warning."""
         beside = self._path.with_suffix(".new")
         try:
             beside.write_bytes(orjson.dumps(self._samples))

@@ -1,8 +1,8 @@
-"""Lets the time of dialogs pass: what is due is told to the worker of the call, or ends here.
+"""Dialog timers and CDR writing in the timekeeper.
 
-The timekeeper finds dialogs that are due. A call belongs to the worker that owns its Call-ID, so
-that one is told to look at it, again and again until the record says that it has. A call whose
-set-up nobody works on any more has ended. An ended one is removed once its record is in the file.
+The timekeeper finds dialogs with a due timer. A dialog belongs to the worker that owns its Call-ID,
+so that worker is notified repeatedly until the record shows that it has acted. A call whose set-up
+no worker handles any more is ended. An ended dialog is removed once its CDR has been written.
 """
 
 from __future__ import annotations
@@ -40,35 +40,35 @@ from workers.timekeeper.history import HistoryKeeper
 from workers.timekeeper.sweep_schedule import Rest
 from workers.timekeeper.webhook import AnsweredCalls
 
-AGAIN_S: Final = 5  # before a file that could not be written is tried again
+AGAIN_S: Final = 5  # retry delay after a failed CDR write
 
 
-TAIL_BYTES: Final = 1 << 20  # more than may be written before a dialog is removed
-REMEMBERED: Final = 20_000  # dids
+TAIL_BYTES: Final = 1 << 20  # more than can be written before the dialogs are removed
+REMEMBERED: Final = 20_000  # dialog IDs remembered as already written
 BLOCK_BYTES: Final = 65_536
 MODE: Final = 0o640
 
 
 class CdrFile:
-    """Lines of JSON, appended by one process. It may be renamed at any time: a new one is begun.
+    """CDR file in JSON Lines format, appended by one process and reopened after rotation.
 
-    Whoever writes here removes the dialog from its table afterwards. When it is killed in between,
-    the one that takes its place finds the did at the end of the file and does not write it again;
-    what it finds half written it takes away.
+    A dialog is removed from its table only after its CDR is written. If the writer is killed in
+    between, its successor finds the dialog ID at the end of the file and does not write it again;
+    it also removes a partly written line.
     """
 
     def __init__(self, path: Path) -> None:
         self.path = path
         self.failure = ""  # why the last line could not be written
         self._fd = -1
-        self._written: dict[str, None] = {}  # the last ones, oldest first
+        self._written: dict[str, None] = {}  # recently written dialog IDs, oldest first
 
     def has(self, did: str) -> bool:
-        """Whether the record of a dialog has been written lately."""
+        """Return True if the CDR of this dialog ID was written recently."""
         return did in self._written
 
     def open(self) -> bool:
-        """Have the file open that is now called so; False, and `failure`, when it cannot be."""
+        """Open the file, again if it was rotated; on error set `failure` and return False."""
         try:
             if self._fd >= 0 and self._is_current():
                 return True
@@ -85,7 +85,7 @@ class CdrFile:
         return True
 
     def append(self, details: list[dict[str, object]]) -> bool:
-        """Write the records of some dialogs, all or none, and see them onto the disk."""
+        """Append CDRs, all or none, and sync them to disk; return False on failure."""
         if not self.open():
             return False
         block = b"".join(plain_json(orjson.dumps(detail)) + b"\n" for detail in details)
@@ -106,13 +106,13 @@ class CdrFile:
         return True
 
     def close(self) -> None:
-        """Let go of the file; what has been written is still known."""
+        """Close the file, keeping the set of recently written dialog IDs."""
         if self._fd >= 0:
             os.close(self._fd)
             self._fd = -1
 
     def _is_current(self) -> bool:
-        """Whether nobody has renamed or removed the file."""
+        """Return True if the open file has not been renamed or removed."""
         try:
             named = self.path.stat()
         except FileNotFoundError:
@@ -121,7 +121,7 @@ class CdrFile:
         return (named.st_dev, named.st_ino) == (opened.st_dev, opened.st_ino)
 
     def _read_tails(self) -> None:
-        """Learn what the process before us wrote last, here or in files renamed since."""
+        """Load the dialog IDs last written by the previous process, including rotated files."""
         for path in latest_files(self.path):
             self._remember(dids_at_end(path))
 
@@ -132,7 +132,7 @@ class CdrFile:
 
 
 def dids_at_end(path: Path) -> list[str]:
-    """The dids of the last lines of a file; lines that are none are passed over."""
+    """Return the dialog IDs in the last lines of a CDR file, skipping invalid lines."""
     with path.open("rb") as file:
         file.seek(max(0, os.fstat(file.fileno()).st_size - TAIL_BYTES))
         lines = file.read(TAIL_BYTES).split(b"\n")
@@ -144,7 +144,7 @@ def dids_at_end(path: Path) -> list[str]:
 
 
 def _cut_torn_line(fd: int) -> None:
-    """Take away what follows the last line end: its writer died, its dialog is in the table."""
+    """Truncate a partial last line left by a crash; its dialog is still in the table."""
     size = end = os.fstat(fd).st_size
     while end > 0:
         start = max(0, end - BLOCK_BYTES)
@@ -158,7 +158,7 @@ def _cut_torn_line(fd: int) -> None:
 
 
 class Lifetimes(Sweep):
-    """The sweep of one timekeeper, whose ends are calls' ends."""
+    """The timekeeper's dialog sweep: notifies workers of due timers and writes CDRs."""
 
     def __init__(
         self,
@@ -179,7 +179,7 @@ class Lifetimes(Sweep):
         self._ended: list[tuple[Dialog, DialogRecord]] = []
 
     def see_to(self, key: bytes) -> None:
-        """One dialog that is due: most have ended, and nobody wants to know more of them."""
+        """Handle one due dialog; an ended one is removed directly if nothing needs its CDR."""
         if self._history is not None:
             self._history.keep_call(self._store, key)
         is_told = self._file is not None or self._log.enabled("debug") or self._is_awaited()
@@ -187,16 +187,16 @@ class Lifetimes(Sweep):
             super().see_to(key)
 
     def _is_awaited(self) -> bool:
-        """Whether a web server is told of ended calls."""
+        """Return True if ended calls must be passed to the webhook before they are removed."""
         webhook = None if self._history is None else self._history.webhook
         return webhook is not None and (webhook.wants_calls or not webhook.is_ready)
 
     def due_live(self, dialog: Dialog) -> None:
-        """Something is due in a live dialog: tell the worker of its Call-ID."""
+        """Notify the worker that owns the Call-ID that a timer is due in a live dialog."""
         send_to_owner(self._child, dialog.call_id, InternalMessage.DIALOG, dialog.key)
 
     def due_ended(self, dialog: Dialog) -> None:
-        """An ended dialog is due: to be removed, or because BYEs of ours have no answer."""
+        """Queue an ended dialog for removal, or notify its worker if a BYE is still pending."""
         record = dialog.record()
         if may_be_removed(record, self._store.wall, self._store.rules.intervals):
             self._ended.append((dialog, record))
@@ -204,7 +204,7 @@ class Lifetimes(Sweep):
             self.due_live(dialog)
 
     def take_breath(self) -> None:
-        """A batch has been looked at."""
+        """After each batch, write CDRs for the ended dialogs, remove them and yield the CPU."""
         ended, self._ended = self._ended, []
         now = self._store.wall
         if ended and now >= self._write_at and not self._close(ended):
@@ -212,7 +212,7 @@ class Lifetimes(Sweep):
         self._child.pause()
 
     def _close(self, ended: list[tuple[Dialog, DialogRecord]]) -> bool:
-        """Write the records of ended dialogs, then remove the dialogs; False: they stay."""
+        """Write the CDRs of ended dialogs and remove the dialogs; False if they must stay."""
         sealed = [(dialog, record) for dialog, record in ended if self._seal(dialog)]
         if self._file is not None and not self._write(self._file, [each for _, each in sealed]):
             return False
@@ -229,7 +229,7 @@ class Lifetimes(Sweep):
         return True
 
     def _write(self, file: CdrFile, records: list[DialogRecord]) -> bool:
-        file.open()  # it says what has been written lately
+        file.open()  # loads the recently written dialog IDs
         details = [
             call_detail(record, self._variables)
             for record in records
@@ -247,7 +247,7 @@ class Lifetimes(Sweep):
         return True
 
     def _seal(self, dialog: Dialog) -> bool:
-        """Make sure that a late 2xx cannot bring it back to life; False if one has just done so."""
+        """Mark an ended dialog as final, so a late 2xx cannot revive it; False if one just did."""
         flags = get_u32(dialog.payload, at.AT_FLAGS)
         if flags & at.SEALED:
             return True
@@ -261,17 +261,15 @@ class Lifetimes(Sweep):
         return True
 
 
-RECORDS_PER_SECOND: Final = 20_000  # of the sweep: a large table is swept less often than a small
+RECORDS_PER_SECOND: Final = 20_000  # sweep rate: a large table is swept less often than a small one
 LONGEST_PERIOD_S: Final = 5.0
 SCAVENGE_SLOTS: Final = 1_000
-STRETCHES: Final = 10  # that a second's part of a long walk is done in
-FAILOVER_SETTLE_S: Final = (
-    1.0  # until then what the last node that acted had begun is told everywhere
-)
+STRETCHES: Final = 10  # chunks per second in which a long table scan is done
+FAILOVER_SETTLE_S: Final = 1.0  # time for changes begun by the previously active node to replicate
 
 
 class DialogKeeper:
-    """The timekeeper's part in tracked calls: what is due ends, and nobody stays in a profile."""
+    """The timekeeper's dialog tasks: timers, CDRs and removal of stale profile members."""
 
     def __init__(self, child: Child, history: HistoryKeeper | None = None) -> None:
         self._child = child
@@ -293,7 +291,7 @@ class DialogKeeper:
         child.prepare = self.prepare
 
     def prepare(self, child: Child) -> Commit:
-        """Make the rules of another revision; the Commit lets them hold."""
+        """Build the dialog rules for a new revision; return the function that applies them."""
         rules = dialog_rules_of(child)
 
         def commit() -> None:
@@ -304,16 +302,16 @@ class DialogKeeper:
 
     @property
     def is_followed(self) -> bool:
-        """Whether somebody is told of calls that begin."""
+        """True if answered calls are reported to the webhook."""
         return self._answered is not None and self._answered.is_wanted
 
     def follow(self, now: float, wall_ms: int) -> None:
-        """Notice calls that begin, several times a second."""
+        """Report newly answered calls; called several times a second."""
         if self._answered is not None:
             self._answered.tick(now, wall_ms)
 
     def tick(self, now: float, wall_ms: int) -> None:
-        """One second's work."""
+        """Run the once-per-second dialog sweep and clean up tombstones and profiles."""
         if self._tracker is None or self._lifetimes is None:
             return
         store = self._tracker.store
@@ -349,7 +347,7 @@ class DialogKeeper:
             self._child.log.debug("members of profiles removed", members=removed)
 
     def _notice_tags(self, now: float) -> None:
-        """Look at everything soon when this node may have become active for it."""
+        """Schedule a sweep soon after a sharing tag change, as this node may have become active."""
         if self._cluster is not None and self._cluster.tag_changes() != self._tag_changes:
             self._tag_changes = self._cluster.tag_changes()
             self._next_at = now + FAILOVER_SETTLE_S

@@ -1,4 +1,4 @@
-"""How the timekeeper opens a file of events that it writes."""
+"""Opens the event files that the timekeeper writes."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ File = TypeVar("File", bound=EventFile)
 
 
 def open_events(kind: type[File], path: Path, size: int, complain: Callable[..., None]) -> File:
-    """The file, with what was in it, in the size that is wanted."""
+    """Open an event file, recreating it with its old events if its size differs from `size`."""
     before = as_left(path, kind.own, complain)
     if before is not None and before.file_bytes == size:
         return before

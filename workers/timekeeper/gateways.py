@@ -1,8 +1,8 @@
-"""The timekeeper's part in gateways: who is asked when, and what other nodes are told.
+"""Gateway health checks in the timekeeper: scheduling OPTIONS pings, sharing results.
 
-Findings are kept by site. One node of a site sends the OPTIONS: the one that is active for [dialog]
-sharing_tag or, without a tag, the one with the lowest number of those that are up. All nodes learn
-by their calls, and take over what another one of their site has found out later.
+Health is tracked per site. One node of a site sends the pings: the node active for `[dialog]
+sharing_tag` or, without a tag, the lowest-numbered node that is up. All nodes also learn from their
+calls, and adopt newer results from other nodes of their site.
 """
 
 from __future__ import annotations
@@ -29,14 +29,14 @@ from workers.timekeeper.history import HistoryKeeper
 from workers.timekeeper.registrations import Registrations
 
 SHARE_S: Final = 1.0
-WORRIED_S: Final = 1.0  # between two questions to one that has not answered
-PATIENT_S: Final = 10.0  # when it has been down for long
-LONG_DOWN: Final = 60  # questions
-AT_ONCE: Final = 100  # questions in a turn
+WORRIED_S: Final = 1.0  # ping interval for a gateway that has not responded
+PATIENT_S: Final = 10.0  # ping interval for a gateway that has been down for long
+LONG_DOWN: Final = 60  # unanswered pings before the slower interval applies
+AT_ONCE: Final = 100  # maximum pings per loop iteration
 
 
 class GatewayKeeper:
-    """Asks gateways, and tells the other nodes what this one has found out."""
+    """Schedules OPTIONS pings to gateways and shares their health with other nodes."""
 
     def __init__(self, child: Child, history: HistoryKeeper | None = None) -> None:
         tables = child.tables
@@ -47,11 +47,11 @@ class GatewayKeeper:
         self._node = child.config.node.id
         self._site = child.config.node.site.encode()
         self._known = Destinations(tables.destinations, self._node, HybridClock())
-        self._told: dict[str, int] = {}  # down or not, as all nodes of the site know
-        self._seen: dict[str, int] = {}  # the version of that
-        self._overtaken: set[Fact] = set()  # commands of an operator
+        self._told: dict[str, int] = {}  # per gateway: the down state last shared within the site
+        self._seen: dict[str, int] = {}  # per gateway: the version of that shared state
+        self._overtaken: set[Fact] = set()  # superseded operator overrides
         self._asked: dict[str, float] = {}
-        self._questions: defaultdict[str, int] = defaultdict(int)  # since it answered last
+        self._questions: defaultdict[str, int] = defaultdict(int)  # pings since the last response
         self._serial = 0
         self._share_at = 0.0
         self._acts = self._reaches = False
@@ -59,7 +59,7 @@ class GatewayKeeper:
         self._registrations = Registrations(child)
 
     def tick(self, now: float, wall_ms: int) -> None:
-        """Several times a second."""
+        """Send due pings and, once a second, share gateway health and renew registrations."""
         self._reaches = self._reaches or self._reaches_all()
         if not self._reaches:
             return
@@ -68,7 +68,7 @@ class GatewayKeeper:
             self._share_at = now + SHARE_S
             try:
                 self._share(wall_ms)
-            except ShmError:  # the next turn does it
+            except ShmError:  # retried in the next iteration
                 self._child.tables.slots.counters(self._child.slot).add(LOCK_TIMEOUTS)
             self._times.look(self._source, wall_ms // 1_000)
             self._registrations.look(self._source.groups, self._acts, wall_ms // 1_000)
@@ -76,11 +76,11 @@ class GatewayKeeper:
             self._probe(now)
 
     def _reaches_all(self) -> bool:
-        """Whether connections can be made by now: a gateway that is asked earlier seems down."""
+        """Return True once TCP/TLS connections can be made; earlier pings would wrongly fail."""
         streams = self._child.streams
         return streams is None or any(each.state == OPEN for each in streams.flows.tables)
 
-    # -- asking -------------------------------------------------------------------------------
+    # -- OPTIONS pings ------------------------------------------------------------------------
 
     def _probe(self, now: float) -> None:
         left = AT_ONCE
@@ -91,7 +91,10 @@ class GatewayKeeper:
                     left -= 1
 
     def _is_due(self, entry: GatewayEntry, interval: float, now: float) -> bool:
-        """Whether to ask now: sooner when it is in doubt, not at all while calls tell."""
+        """Return True if a gateway should be pinged now.
+
+        A down or suspect gateway is pinged more often; one that responds to calls is not pinged.
+        """
         row = self._table.find(entry.name.encode())
         if row < 0 or self._table.is_disabled(row):
             return False
@@ -104,7 +107,7 @@ class GatewayKeeper:
         if in_doubt:
             patient = self._questions[entry.name] >= LONG_DOWN
             return now - asked >= min(interval, PATIENT_S if patient else WORRIED_S)
-        if entry.our_name:  # it listens to them, and wants them while there are calls as well
+        if entry.our_name:  # such a gateway expects pings even while calls are flowing
             return now - asked >= interval
         heard = self._table.time(row, HEARD_AT) / 1_000
         return now - max(asked, heard) >= interval
@@ -137,12 +140,14 @@ class GatewayKeeper:
             down = self._table.get(row, DOWN)
             other = found.get(name)
             is_news = other is not None and other.version > self._seen.get(entry.name, 0)
-            is_first = entry.name not in self._told  # what was known before a restart holds
+            # after a restart, adopt the previously shared state
+            is_first = entry.name not in self._told
             if other is not None and is_news and (is_first or other.node != self._node):
                 self._take_over(entry.name, row, other, wall_ms)
                 down = self._table.get(row, DOWN)
             elif down != self._told.get(entry.name, 0):
-                self._remember(name, row, down)  # first, for whoever is killed here does it again
+                # first, so that it is repeated if this process is killed here
+                self._remember(name, row, down)
                 payload = bytes((down,)) + self._table.reason(row)
                 known.tell(FOUND, self._site + b"\0" + name, payload, wall_ms)
                 other = known.look(FOUND, self._site + b"\0" + name)
@@ -151,7 +156,7 @@ class GatewayKeeper:
             self._told[entry.name] = down
 
     def _remember(self, name: bytes, row: int, down: int) -> None:
-        """This node has found a gateway to be down, or up."""
+        """Record a gateway-down or gateway-up event in the history."""
         kind = EventKind.GATEWAY_DOWN if down else EventKind.GATEWAY_UP
         reason = self._table.reason(row) if down else b""
         if self._history is not None:
@@ -159,7 +164,9 @@ class GatewayKeeper:
             self._history.keep(Event(kind, at_ms, name, phrase=reason))
 
     def _take_over(self, name: str, row: int, found: Fact, wall_ms: int) -> None:
-        """Another node of this site has found something out, or this one before its restart."""
+        """Adopt a gateway state found by another node of the site, or by this one before a
+        restart.
+        """
         down, reason = found.payload[:1] == b"\1", found.payload[1:]
         if health.switch(self._table, row, down, reason, wall_ms):
             state = "gateway is down" if down else "gateway is up again"
@@ -167,7 +174,7 @@ class GatewayKeeper:
             self._child.log.notice(state, gateway=name, reason=reason, found_by=by)
 
     def _is_active(self) -> bool:
-        """Whether this node asks for its site."""
+        """Return True if this node sends the OPTIONS pings for its site."""
         page, tag = self._child.tables.cluster, self._child.config.dialog.sharing_tag.encode()
         if page is None:
             return True
@@ -179,7 +186,7 @@ class GatewayKeeper:
         )
 
     def _neighbours(self) -> set[int]:
-        """The other nodes that are up, as the clusterer has said last."""
+        """Return the IDs of the other nodes that are up, from the clusterer's last status."""
         page = self._child.tables.cluster_status
         said = page.read() if page is not None else b""
         if not said:

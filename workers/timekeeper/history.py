@@ -1,4 +1,4 @@
-"""Writes the history: what this process sees itself, and what others tell it."""
+"""Writes the event history: the timekeeper's own events and those of other processes."""
 
 from __future__ import annotations
 
@@ -25,20 +25,20 @@ from workers.timekeeper.day import DayKeeper
 from workers.timekeeper.event_files import open_events
 from workers.timekeeper.webhook import PATIENCE, WebhookWriter
 
-AGAIN_S: Final = 5.0  # before a file that cannot be had is tried again
+AGAIN_S: Final = 5.0  # retry delay if the file cannot be opened
 FORGOTTEN_AT_ONCE: Final = 1_000
 TAKEN_AT_ONCE: Final = 20_000
 PAUSE_AFTER: Final = 64
-REFUSALS_SHARE: Final = 4  # of so many parts of the file one may be refusals, in its hours
+REFUSALS_SHARE: Final = 4  # rejections may fill at most 1/4 of the file per retention period
 TYPICAL_BYTES: Final = 160
 SUCCESS: Final = 200
-KEPT: Final = 20_000  # calls that are known to be in the history
+KEPT: Final = 20_000  # ended calls remembered as already recorded
 HOUR_MS: Final = 3_600_000
-BYTES_PER_PHONE: Final = 640  # four events, of a day
+BYTES_PER_PHONE: Final = 640  # four events per day
 
 
 class HistoryKeeper:
-    """The one that writes the file, and forgets what is older than `[control] history_hours`."""
+    """Writer of the history file; expires events older than `[control] history_hours`."""
 
     def __init__(self, child: Child) -> None:
         self._child = child
@@ -53,11 +53,11 @@ class HistoryKeeper:
         self._open_at = self._ticked_at = 0.0
         self._failures = 0
         self._kept: dict[tuple[bytes, int], None] = {}  # ended calls, the oldest first
-        # Who invents a new name for each request must not displace what others want to know.
+        # A flood of rejected requests with made-up user names must not displace useful events.
         self._left_for_refusals = self._bytes / REFUSALS_SHARE
 
     def tick(self, now: float, wall_ms: int) -> None:
-        """One second's work."""
+        """Open the files, record queued events and expire old ones; called once a second."""
         self.webhook.tick(now)
         self.day.tick(wall_ms // 1_000)
         if self._hours == 0:
@@ -67,7 +67,7 @@ class HistoryKeeper:
             try:
                 complain = self._child.log.error
                 self._history = open_events(History, self._path, self._bytes, complain)
-            except ShmError as error:  # that of a version before may still be writing
+            except ShmError as error:  # the previous version's timekeeper may still be writing
                 self._failures += 1
                 self._child.log.warning("no history is written", reason=error)
         self._take_in()
@@ -80,12 +80,15 @@ class HistoryKeeper:
 
     @property
     def _is_ready(self) -> bool:
-        """Whether nothing has to wait for one of the two files."""
+        """True once the history and webhook files are open, unused or given up on."""
         is_settled = self._history is not None or self._hours == 0 or self._failures > PATIENCE
         return is_settled and self.webhook.is_ready
 
     def _take_in(self) -> None:
-        """What other processes want remembered: it waits for both files, if there is room."""
+        """Record the events queued by other processes.
+
+        Until both files are ready, events stay queued unless the queue is half full.
+        """
         events = self._child.tables.events
         if events is None:
             return
@@ -97,7 +100,7 @@ class HistoryKeeper:
                 break
             try:
                 self._keep(Event.decode(body))
-            except ShmError:  # of another version, perhaps
+            except ShmError:  # possibly an event from another program version
                 continue
             finally:
                 events.done()
@@ -105,26 +108,26 @@ class HistoryKeeper:
                 self._child.pause()
 
     def close(self) -> None:
-        """Let go of the file."""
+        """Close the history file."""
         if self._history is not None:
             self._history.close()
             self._history = None
 
     def keep(self, event: Event) -> None:
-        """Remember what this process has seen; it waits for the files as that of others does."""
+        """Record one of the timekeeper's own events, or queue it if the files are not ready."""
         if self._is_ready:
             self._keep(event)
         else:
             self._child.log.keep(event)
 
     def _keep(self, event: Event) -> None:
-        """Remember something; the web server and the other nodes hear what happened here."""
+        """Store an event; local events also go to the webhook and to the other nodes."""
         if event.node == 0 and self._is_news(event):
             self.webhook.tell(event)
         self._remember(event)
 
     def _is_news(self, event: Event) -> bool:
-        """Whether it is no refusal that repeats itself."""
+        """Return False if the event repeats a rejection that is already in the history."""
         is_refusal = event.code not in (0, SUCCESS)
         return not is_refusal or self._history is None or self._history.earlier(event) is None
 
@@ -147,7 +150,9 @@ class HistoryKeeper:
             self._child.clusterer.put(bytes((InternalMessage.EVENT,)) + body)
 
     def keep_call(self, store: DialogStore, key: bytes) -> None:
-        """Remember a call that is due, if it has ended and this node is the one to say so."""
+        """Record a due dialog in the history if it has ended and this node is responsible for
+        it.
+        """
         if self._history is None:
             return
         payload = store.read(key)[0]
@@ -161,7 +166,7 @@ class HistoryKeeper:
             self._remember(event_of(decode(key, payload)))
 
     def _is_new(self, call: tuple[bytes, int]) -> bool:
-        """Whether an ended call comes here for the first time: it does so until it may go."""
+        """Return True the first time an ended call is seen; it recurs until it is removed."""
         if call in self._kept:
             return False
         self._kept[call] = None
@@ -171,7 +176,7 @@ class HistoryKeeper:
 
 
 def expired_in(aor: bytes, payload: bytes | None, horizon: ExpiryHorizon) -> list[Event]:
-    """The contacts of a phone that have run out."""
+    """Return an expiry event for each expired binding in an address of record's entry."""
     if payload is None or binding_count(payload) < 0:
         return []
     return [

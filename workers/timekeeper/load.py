@@ -1,7 +1,7 @@
-"""How busy the machine is and how much waits in receive queues, for FEEDBACK and NETWORK pipes.
+"""Samples CPU load and receive queue sizes for FEEDBACK and NETWORK rate limit pipes.
 
-The timekeeper reads /proc and leaves the figures in shared memory, where a check finds them: the
-packet path opens no file. Without such a pipe nobody reads them, and they are not taken.
+The timekeeper reads /proc and stores the values in shared memory, so the packet path opens no file.
+No samples are taken unless such a pipe exists.
 """
 
 from __future__ import annotations
@@ -21,20 +21,20 @@ from workers.system.kernel_sockets import QUEUES, kernel_name, read_text, waitin
 
 SAMPLE_S: Final = 0.2  # queues fill and empty in less than a second
 LOAD_S: Final = 1.0
-FED: Final = (algorithms.NETWORK, algorithms.FEEDBACK)  # the pipes that go by these figures
+FED: Final = (algorithms.NETWORK, algorithms.FEEDBACK)  # the pipe algorithms that use these samples
 EXPIRE_S: Final = 10.0
 STAT: Final = Path("/proc/stat")
 
 
 class Ticks(NamedTuple):
-    """Clock ticks of all processors since the start of the machine."""
+    """Busy and total clock ticks of all CPUs since boot."""
 
     busy: int
     total: int
 
 
 def ticks_of(text: str) -> Ticks:
-    """The first line of /proc/stat; waiting for a disk is idle time."""
+    """Parse the first line of /proc/stat; iowait counts as idle time."""
     values = [int(word) for word in text.partition("\n")[0].split()[1:9]]
     if len(values) < 5:
         return Ticks(0, 0)
@@ -43,13 +43,13 @@ def ticks_of(text: str) -> Ticks:
 
 
 def busy_share(before: Ticks, after: Ticks) -> float:
-    """The load between two readings, 0 to 1."""
+    """Return the CPU load between two readings, from 0 to 1."""
     total = after.total - before.total
     return min(max((after.busy - before.busy) / total, 0.0), 1.0) if total > 0 else 0.0
 
 
 class LoadGauge:
-    """Takes the samples, moves the drop rates of FEEDBACK pipes, lets unused pipes expire."""
+    """Samples system load, adjusts the drop rates of FEEDBACK pipes and expires unused pipes."""
 
     def __init__(self, child: Child) -> None:
         self._pipes = child.tables.pipes
@@ -62,7 +62,7 @@ class LoadGauge:
         self.is_wanted = False
 
     def tick(self, now: float) -> None:
-        """One sample; the load and what follows from it once a second."""
+        """Sample the receive queues and, once a second, the CPU load, if a pipe needs them."""
         if now >= self._expire_at:
             self._expire_at = now + EXPIRE_S
             self._pipes.expire(int(now * 1_000))
@@ -85,7 +85,7 @@ class LoadGauge:
         pipe_view.sample(self._pipes, self._load, waiting, int(now * 1_000))
 
     def feed_back(self, load: float, now_ms: int) -> None:
-        """A step of the controller of each FEEDBACK pipe."""
+        """Run one controller step for each FEEDBACK pipe and set its drop rate."""
         gains = pipe_view.gains(self._pipes)
         courses: dict[bytes, Course] = {}
         for pipe in pipe_view.listing(self._pipes, now_ms, algorithms.FEEDBACK):
@@ -101,35 +101,35 @@ SHORT: Final = 60
 
 
 class Share(NamedTuple):
-    """Per cent of its time that a process was busy, on the average of workers and of all."""
+    """Mean CPU usage in percent, over the workers and over all processes."""
 
     workers: float
     all: float
 
 
 class Average:
-    """Of the last shares, as many as it is made for."""
+    """Moving average of CPU usage over a fixed number of samples."""
 
     def __init__(self, most: int, workers: int, all: int) -> None:
-        self.columns = workers, all  # the gauges that show it
+        self.columns = workers, all  # the gauges that publish it
         self._most = most
         self._shares: deque[Share] = deque()
         self._sums = [0.0, 0.0]
 
     def add(self, share: Share) -> None:
-        """One more, and the oldest less."""
+        """Add a sample, dropping the oldest one if the window is full."""
         gone = self._shares.popleft() if len(self._shares) == self._most else Share(0.0, 0.0)
         self._shares.append(share)
         self._sums = [a + b - c for a, b, c in zip(self._sums, share, gone, strict=True)]
 
     @property
     def now(self) -> list[int]:
-        """Whole per cent, of workers and of all."""
+        """The current averages in whole percent: workers, then all processes."""
         return [round(each / max(len(self._shares), 1)) for each in self._sums]
 
 
 def processor_time(pid: int) -> int:
-    """Nanoseconds of processor time that a process has used; 0 once it is gone."""
+    """Return a process's CPU time in nanoseconds, or 0 if it has exited."""
     clock = ~pid << 3 | 2  # clock_getcpuclockid(3): a hundredth of what /proc costs
     try:
         return time.clock_gettime_ns(clock)
@@ -138,19 +138,19 @@ def processor_time(pid: int) -> int:
 
 
 def mean(shares: list[float]) -> float:
-    """0 where there is none."""
+    """Return the arithmetic mean, or 0 for an empty list."""
     return sum(shares) / len(shares) if shares else 0.0
 
 
 class ProcessLoad:
-    """Takes a sample each second, and leaves what follows from ten minutes of them as gauges."""
+    """Samples each process's CPU usage every second and publishes averages up to 10 minutes."""
 
     def __init__(self, child: Child, time_of: Callable[[int], int] = processor_time) -> None:
         self._child = child
         self._time_of = time_of
         self._slots = child.tables.slots
         self._counters = self._slots.counters(child.slot)
-        self._used: dict[int, int] = {}  # by process number
+        self._used: dict[int, int] = {}  # CPU time by PID
         self._averages = (
             Average(1, counters.LOAD, counters.LOAD_ALL),
             Average(SHORT, counters.LOAD1M, counters.LOAD1M_ALL),
@@ -159,7 +159,7 @@ class ProcessLoad:
         self._at = 0.0
 
     def tick(self, now: float) -> None:
-        """One sample, if its time has come."""
+        """Take a sample and update the load gauges, at most once a second."""
         passed = now - self._at
         if passed < PERIOD_S:
             return
@@ -173,7 +173,7 @@ class ProcessLoad:
             self._counters.set(counters.SHMEM_MAX_USED_SIZE, used)
 
     def _sample(self, passed: float) -> None:
-        """What each process has done since the last sample; a new one only counts from now on."""
+        """Add the CPU usage since the last sample to the averages; new processes count from now."""
         before, self._used = self._used, {}
         workers, everybody = [], []
         for row, pid in self._slots.pids().items():

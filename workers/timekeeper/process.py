@@ -1,12 +1,13 @@
-"""The process that lets time pass: it sweeps out what has expired and what dead writers left.
+"""The timekeeper: removes expired records and reclaims slots left by crashed writers.
 
-It also says in the log, for the whole node, what workers only count because it may come in floods.
+It also logs, for the whole node, conditions that workers only count because they can occur in
+floods.
 
-It works in stretches of a fraction of a millisecond and lets whoever waits for the processor go
-first in between: a UDP worker pushes nobody aside, and its calls would wait for all of a sweep.
+It works in chunks of a fraction of a millisecond and yields the CPU in between: a UDP worker does
+not preempt other processes, so its calls would otherwise wait for a whole sweep.
 
-Everything it does may be repeated or left undone for a while: a lookup never serves an expired
-contact, so a timekeeper that was killed costs nothing but memory until the next one runs.
+All its work may be repeated or delayed: a lookup never returns an expired contact, so a killed
+timekeeper only costs memory until it is restarted.
 """
 
 from __future__ import annotations
@@ -39,17 +40,17 @@ from workers.timekeeper.load import SAMPLE_S, LoadGauge, ProcessLoad
 from workers.timekeeper.sweep_schedule import Rest
 
 TURN_S: Final = 1.0
-SWEEP_BATCH: Final = 64  # keys in a stretch
-GRAVES_BATCH: Final = 200  # records, which have to be copied to be looked at
-RECORDS_PER_SECOND: Final = 20_000  # of the sweep: a large table is swept less often than a small
+SWEEP_BATCH: Final = 64  # keys per chunk
+GRAVES_BATCH: Final = 200  # records per chunk; they must be copied to be inspected
+RECORDS_PER_SECOND: Final = 20_000  # sweep rate: a large table is swept less often than a small one
 LONGEST_PERIOD_S: Final = 10.0
 SCAVENGE_SLOTS: Final = 1_000
-ALL: Final = 0xFFFF_FFFF_FFFF_FFFF  # versions: nobody else has to know
-ALARM_S: Final = 60.0  # between two lines about the same thing
+ALL: Final = 0xFFFF_FFFF_FFFF_FFFF  # version horizon when nothing has to be replicated
+ALARM_S: Final = 60.0  # minimum interval between log lines about the same condition
 
 
 def run(child: Child) -> int:
-    """Sweep until asked to stop."""
+    """Run the timekeeper's periodic tasks until told to stop; return the exit code."""
     history = HistoryKeeper(child)
     sweeper = Sweeper(child, history)
     dialogs = DialogKeeper(child, history)
@@ -79,7 +80,7 @@ def run(child: Child) -> int:
 
 
 class Sweeper:
-    """Takes expired contacts out of the location table, and what dead writers left in it."""
+    """Removes expired bindings, tombstones and other stale records from the shared tables."""
 
     def __init__(self, child: Child, history: HistoryKeeper | None = None) -> None:
         self._child = child
@@ -93,12 +94,13 @@ class Sweeper:
         self._alarms = Alarms(child)
 
     def tick(self, now: float, now_wall: int) -> None:
-        """One second's work."""
+        """Run the once-per-second sweeps and log any alarms."""
         recovered = scavenge(self._table, SCAVENGE_SLOTS)
         self._child.pause()
         if recovered:
             self._counters.add(counters.SLOTS_SCAVENGED, recovered)
-            # Not only after a death: a freed slot whose list is busy is left for this as well.
+            # Not only after a crash: a freed slot whose list is locked is also left to the
+            # scavenger.
             self._child.log.debug("slots taken back", slots=recovered)
         dialogs = self._child.tables.dialogs
         repairs = self._table.repairs + (0 if dialogs is None else dialogs.repairs)
@@ -119,7 +121,7 @@ class Sweeper:
             self.sweep_scripts()
 
     def sweep_graves(self, now_wall: int) -> None:
-        """Make room when what was removed takes too much of the table."""
+        """Purge tombstones when they take up too much of the location table."""
         before = self._horizon(now_wall).before
         for _ in range(RECORDS_PER_SECOND // GRAVES_BATCH):
             self._graves.tick(before, GRAVES_BATCH)
@@ -131,7 +133,7 @@ class Sweeper:
             self._graves.forgotten = 0
 
     def sweep_destinations(self, now_wall: int) -> None:
-        """Drop tombstones of destinations that every node has forgotten."""
+        """Purge the destination tombstones that have been replicated to every node."""
         tables, before = self._child.tables, self._known_to_all(DESTINATIONS)
         try:
             destinations.sweep(tables.destinations, now_wall, before)
@@ -139,7 +141,7 @@ class Sweeper:
             self._counters.add(counters.LOCK_TIMEOUTS)
 
     def sweep_scripts(self) -> None:
-        """Drop what policies need not keep any longer."""
+        """Remove expired entries from the policies' script tables."""
         tables = self._child.tables
         me, grace_s = self._child.config.node.id, 0
         if tables.cluster is not None:
@@ -153,14 +155,17 @@ class Sweeper:
             scavenge(records, SCAVENGE_SLOTS)
 
     def _known_to_all(self, content: str) -> int:
-        """Versions below this every node has; what was to last for ever could come back else."""
+        """Return the version below which every node has all changes to `content`.
+
+        Purging newer tombstones could bring back entries that have no expiry.
+        """
         nodes = self._child.tables.cluster
         if nodes is None or not self._child.config.replicates(content):
             return ALL
         return min(nodes.settled(), nodes.horizon()[2])
 
     def forget(self, now_wall: int) -> None:
-        """Drop the answers of the database that nobody may believe any more."""
+        """Remove expired entries from the cache of database lookups."""
         access = self._child.tables.access
         if access is None:
             return
@@ -179,7 +184,7 @@ class Sweeper:
             self._counters.add(counters.LOCK_TIMEOUTS)
 
     def sweep(self, now_wall: int) -> int:
-        """Expire everything that is due; how many contacts ran out."""
+        """Remove all expired bindings and return how many there were."""
         expired = 0
         horizon = self._horizon(now_wall)
         for keys in in_parts(partial(self._table.due, now_wall), SWEEP_BATCH):
@@ -190,7 +195,9 @@ class Sweeper:
         return expired
 
     def _horizon(self, now_wall: int) -> ExpiryHorizon:
-        """What may go: all that ran out, and removals that every node and database knows."""
+        """Return what may be purged: expired bindings, and tombstones every node and database
+        has.
+        """
         config, tables = self._child.config, self._child.tables
         horizon = alone(config.node.id, now_wall)
         if tables.cluster is not None and self._replicated:
@@ -202,7 +209,8 @@ class Sweeper:
         return horizon
 
     def _expire(self, key: bytes, horizon: ExpiryHorizon) -> int:
-        if self._history is not None:  # first, for whoever is killed here does it again
+        # first, so that it is repeated if this process is killed here
+        if self._history is not None:
             for event in expired_in(key, self._table.read(key), horizon):
                 self._history.keep(event)
         try:
@@ -213,7 +221,7 @@ class Sweeper:
 
 
 class Alarms:
-    """What is full or damaged: counted by whoever met it, said at most once a minute (R9)."""
+    """Logs full tables and corrupt records from their counters, at most once a minute (R9)."""
 
     def __init__(self, child: Child) -> None:
         self._slots = child.tables.slots
@@ -233,7 +241,7 @@ class Alarms:
         }
 
     def tick(self, now: float) -> None:
-        """Say what has come up since it was last said."""
+        """Log each alarm counter that has increased since it was last logged."""
         log, table = self._log, self._table
         if refused := self._news(counters.TABLE_FULL, now):
             users, _ = table.gauges()
@@ -253,7 +261,7 @@ class Alarms:
             log.error("pipe table full", refused=refused)
 
     def _news(self, column: int, now: float) -> int:
-        """How much a counter has risen; 0 as long as the last line about it is fresh."""
+        """Return a counter's increase since it was last logged, or 0 if that was too recent."""
         total = self._slots.total(column)
         told, at = self._told[column]
         if total < told:  # it was reset

@@ -1,5 +1,7 @@
-"""When this node registers at carriers: before a registration ends, after one has failed, and when
-its account is another one. What is switched off or taken away is unregistered.
+"""Schedules this node's outbound registrations with carriers.
+
+A REGISTER is sent before expiry, after a failure and when the account changes. Disabled or removed
+gateways are unregistered.
 """
 
 from __future__ import annotations
@@ -31,22 +33,23 @@ from workers.runtime.child import Child
 from workers.runtime.gateways import Groups, entries
 from workers.runtime.internal_messages import InternalMessage, send_to_owner
 
-EARLY: Final = 0.1  # of its time is left when a registration is renewed
-AGAIN_S: Final = 60  # after a failure
-UNDER_WAY_S: Final = 80  # longer than two transactions take: whoever sent it has died
+EARLY: Final = 0.1  # fraction of the lifetime left when a registration is refreshed
+AGAIN_S: Final = 60  # retry delay after a failure
+UNDER_WAY_S: Final = 80  # longer than two transactions, so the sending worker must have died
 AT_ONCE: Final = 50
 
 
 class Registrations:
-    """Looks once a second which registrations are due."""
+    """Checks once a second which outbound registrations are due, and starts them."""
 
     def __init__(self, child: Child) -> None:
         self._child = child
         self._table = child.tables.gateways
-        self._sent: dict[str, GatewayRegistration] = {}  # where we may be registered, by gateway
+        # by gateway: registrations that may be active
+        self._sent: dict[str, GatewayRegistration] = {}
 
     def look(self, groups: Groups, acts: bool, wall: int) -> None:
-        """Register where that is due, if this node is the one to do it."""
+        """Start the due registrations and unregistrations that this node is responsible for."""
         wanted = {entry.name: entry for entry in entries(groups) if entry.register}
         for name in self._sent.keys() - wanted.keys():
             self._leave(self._sent.pop(name))
@@ -68,7 +71,7 @@ class Registrations:
         return page.acts(tag) if page is not None and page.has_tag(tag) else acts
 
     def _register(self, entry: GatewayEntry, row: int, wall: int) -> bool:
-        """Register if that is due; whether it was."""
+        """Register with a gateway if that is due or its account changed; return True if so."""
         before, wanted = self._sent.get(entry.name), self._registration(entry)
         is_new = self._table.time(row, REGISTERED_AS) != hash_of(wanted.entry)
         if not is_new and not self._is_due(row, wall):
@@ -92,7 +95,7 @@ class Registrations:
         return wall >= sent_at + (AGAIN_S if state in FAILED else UNDER_WAY_S)
 
     def _unregister(self, entry: GatewayEntry, row: int, wall: int) -> bool:
-        """Unregister what its operator has switched off, until that has worked or time is up."""
+        """Unregister a disabled gateway, retrying until it succeeds or the binding expires."""
         state = self._table.get(row, REGISTRATION)
         if state == NOT_REGISTERED:
             return False
@@ -108,7 +111,7 @@ class Registrations:
         return True
 
     def _leave(self, before: GatewayRegistration) -> None:
-        """Unregister at a provider that is ours no longer; if that fails, time will do it."""
+        """Unregister an account that is no longer configured; on failure the binding expires."""
         row = self._table.find(before.entry.name.encode())
         cseq = before.cseq + CSEQ_STEP
         if row >= 0:
@@ -125,7 +128,9 @@ class Registrations:
         return GatewayRegistration(call_id, 0, 1, entry)
 
     def _send(self, wanted: GatewayRegistration, row: int, state: int, wall: int) -> None:
-        """Let a worker do it; what it finds out is not to be overwritten here."""
+        """Pass a registration to a worker, setting the state first so its result is not
+        overwritten.
+        """
         table = self._table
         before = table.get(row, REGISTRATION)
         wanted = wanted._replace(cseq=table.get(row, REGISTER_CSEQ) + CSEQ_STEP)
@@ -145,6 +150,6 @@ class Registrations:
 
 
 def hash_of(entry: GatewayEntry) -> int:
-    """What tells one account from another, over a restart too."""
+    """Return a hash of a gateway's account settings that is stable across restarts."""
     text = orjson.dumps(entry.account)
     return int.from_bytes(blake2b(text, digest_size=8).digest(), "little")

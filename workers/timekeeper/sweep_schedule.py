@@ -1,4 +1,4 @@
-"""When a table need not be swept: while nothing in it has changed, and nothing there is due."""
+"""Skips the sweep of a table while nothing has changed and no record is due."""
 
 from __future__ import annotations
 
@@ -10,20 +10,20 @@ if TYPE_CHECKING:
     from proxy.shm.table import Table
     from workers.runtime.child import Child
 
-BUCKETS: Final = 4_096  # looked at in a stretch
+BUCKETS: Final = 4_096  # hash buckets scanned per chunk
 
 
 class Rest:
-    """What is known of one table whose changes are noted in the change ring (R10)."""
+    """Decides from the change ring (R10) and the earliest deadline if a table needs a sweep."""
 
     def __init__(self, child: Child, table: Table) -> None:
         self._child = child
         self._table = table
-        self._head = -1  # of the ring, when the table was found changed last
-        self._due_at = -1  # when its first record is; -1: unknown
+        self._head = -1  # change ring position at the last check
+        self._due_at = -1  # earliest record deadline; -1 if unknown
 
     def is_over(self, now: int) -> bool:
-        """Whether a sweep at `now`, in the unit of the table, may find anything."""
+        """Return True if a sweep at `now`, in the table's time unit, may find due records."""
         head = self._child.tables.changes.head
         if head != self._head:
             self._head, self._due_at = head, -1

@@ -1,7 +1,7 @@
-"""What a web server is told: events as JSON, in a file from which the process `lookups` sends them.
+"""Writes webhook events as JSON to the outbox file, from which `lookups` sends them.
 
-An event that is told twice has the same id each time, and is kept once. So whoever is killed in the
-midst of something may do it again.
+An event written twice has the same ID and is stored once, so work interrupted by a crash can safely
+be repeated.
 """
 
 from __future__ import annotations
@@ -32,16 +32,17 @@ from workers.timekeeper.event_files import open_events
 if TYPE_CHECKING:
     from workers.runtime.child import Child
 
-AGAIN_S: Final = 5.0  # before a file that cannot be had is tried again
-PATIENCE: Final = 12  # times; then what should be told is lost
-NOTES: Final = 100_000  # in a turn: more than the change ring holds
-RECORDS: Final = 500  # read at a stretch
-MOST_REFUSALS: Final = 200  # in a turn: strangers must not displace what is known of phones
-LATE_MS: Final = 10_000  # an answer may be noted so long after it came
+AGAIN_S: Final = 5.0  # retry delay if the file cannot be opened
+PATIENCE: Final = 12  # failed attempts after which events are dropped
+NOTES: Final = 100_000  # change ring entries per tick: more than the ring holds
+RECORDS: Final = 500  # records read per chunk
+# per tick, so that floods of rejected requests do not displace other events
+MOST_REFUSALS: Final = 200
+LATE_MS: Final = 10_000  # maximum delay between a call's answer and its detection
 
 PHONE: Final = {"aor": "who", "source": "source", "user_agent": "phrase"}
 ANSWER: Final = {"code": "code", "refused_by": "refuser", "phrase": "phrase"}
-# The name of each kind, and its fields with what they are called in the history.
+# Per event kind: the webhook event name, and its fields mapped to `Event` attributes.
 FORMS: Final[dict[int, tuple[str, dict[str, str]]]] = {
     EventKind.REGISTERED: ("registered", PHONE),
     EventKind.MOVED: ("moved", PHONE),
@@ -68,7 +69,7 @@ STARTED: Final = (
 
 
 class WebhookWriter:
-    """The one that writes the file."""
+    """Writer of the webhook outbox file."""
 
     def __init__(self, child: Child) -> None:
         self._child = child
@@ -76,11 +77,11 @@ class WebhookWriter:
         self._open_at = 0.0
         self._counters = child.tables.slots.counters(child.slot)
         self._failures = 0
-        self._refusals = 0  # told since the last turn
+        self._refusals = 0  # rejection events since the last tick
         self.outbox: Outbox | None = None
 
     def tick(self, now: float) -> None:
-        """Have the file open, if anybody wants events."""
+        """Open the outbox file if a webhook URL is configured, or delete it if not."""
         settings = self._child.config.webhook
         self._refusals = 0
         if not settings.url:
@@ -91,18 +92,18 @@ class WebhookWriter:
                 self.outbox = open_events(
                     Outbox, self._path, settings.queue_bytes, self._child.log.error
                 )
-            except ShmError as error:  # that of a version before may still be writing
+            except ShmError as error:  # the previous version's timekeeper may still be writing
                 self._failures += 1
                 self._child.log.warning("no events for the webhook", reason=error)
 
     @property
     def is_ready(self) -> bool:
-        """Whether nobody has to wait with what is to be told."""
+        """True if events need not wait: the outbox is open, unused or given up on."""
         is_open = self.outbox is not None or not self._child.config.webhook.url
         return is_open or self._failures > PATIENCE
 
     def wants(self, name: str) -> bool:
-        """Whether somebody is told of such events."""
+        """Return True if the outbox is open and the webhook subscribes to this event type."""
         return self.outbox is not None and name in self._wanted
 
     @property
@@ -111,11 +112,11 @@ class WebhookWriter:
 
     @property
     def wants_calls(self) -> bool:
-        """Whether somebody is told of calls that have ended."""
+        """True if the webhook subscribes to any call event."""
         return self.outbox is not None and any(name in CALLS for name in self._wanted)
 
     def tell(self, event: Event) -> None:
-        """Tell of something that happened at this node."""
+        """Queue a local history event for the webhook, if it subscribes to that type."""
         name, fields = FORMS.get(event.kind, ("", {}))
         if not self.wants(name):
             return
@@ -125,20 +126,22 @@ class WebhookWriter:
         else:
             found = ((key, getattr(event, field)) for key, field in fields.items())
             data = {key: shown(each) if isinstance(each, bytes) else each for key, each in found}
-            if event.kind != EventKind.EXPIRED:  # which another node may say as well
+            # another node may report the same expiry; keep the IDs equal
+            if event.kind != EventKind.EXPIRED:
                 event = event._replace(node=self._child.config.node.id)
             self._add(name, event.encode(), event.at_ms, data)
 
     def tell_started(self, detail: Detail, at_ms: int) -> None:
-        """Tell of a call that was answered."""
+        """Queue a `call_started` event for an answered call."""
         data = {name: detail[name] for name in STARTED}
         self._add("call_started", str(detail["did"]).encode(), at_ms, data)
 
     def tell_ended(self, detail: Detail, answered_ms: int, at_ms: int) -> None:
-        """Tell of a call that has ended, by its record."""
+        """Queue a `call_ended` or `call_failed` event from a call's CDR."""
         assert self.outbox is not None
         name = "call_ended" if detail["answer"] else "call_failed"
-        is_new = answered_ms > self.outbox.time_ms - LATE_MS  # it may not have been noticed yet
+        # the answer may not have been reported yet
+        is_new = answered_ms > self.outbox.time_ms - LATE_MS
         if answered_ms and is_new and self.wants("call_started"):
             self.tell_started(detail, answered_ms)
         if self.wants(name):
@@ -153,7 +156,7 @@ class WebhookWriter:
 
 
 class AnsweredCalls:
-    """Follows the change ring (R10) for calls that begin, so that no worker has to say so."""
+    """Detects answered calls from the change ring (R10), so workers need not report them."""
 
     def __init__(self, child: Child, store: DialogStore, writer: WebhookWriter) -> None:
         self._child = child
@@ -161,18 +164,18 @@ class AnsweredCalls:
         self._writer = writer
         self._variables = [name.encode() for name in child.config.dialog.cdr_variables]
         self._reader = ChangeReader(child.tables.changes)
-        self._is_whole = False  # what has been looked at
+        self._is_whole = False  # the whole table was scanned; only changes matter now
         self._tags = 0
         self._since_ms = 0
-        self._told: dict[bytes, int] = {}  # when these calls were answered
+        self._told: dict[bytes, int] = {}  # answer times of the calls already reported
 
     @property
     def is_wanted(self) -> bool:
-        """Whether anybody is told."""
+        """True if the webhook subscribes to `call_started` events."""
         return self._writer.wants("call_started")
 
     def tick(self, now: float, wall_ms: int) -> None:
-        """Tell of the calls that were answered since the last turn."""
+        """Report the calls answered since the last tick."""
         outbox = self._writer.outbox
         if outbox is None or not self.is_wanted:
             self._is_whole = False
@@ -193,7 +196,7 @@ class AnsweredCalls:
         outbox.time_ms = wall_ms
 
     def _follow(self, now: float) -> bool:
-        """Look at what has changed; False when that cannot be told."""
+        """Check the dialogs in the change ring; return False if a full scan is needed instead."""
         ring = self._reader.ring
         changed: dict[bytes, None] = {}
         for _ in range(NOTES):

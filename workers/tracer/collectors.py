@@ -1,7 +1,7 @@
-"""Where traces are sent. Nobody waits for a collector: what it does not take is lost and counted.
+"""Trace collectors. Sending never blocks: packets not accepted are dropped and counted.
 
-Tools that ask for a trace wait for a connection, and end the trace by closing it. The control panel
-begins to listen only after its question.
+Tools that request a trace wait for a connection and end the trace by closing it. The control panel
+only starts listening after it has made its request.
 """
 
 from __future__ import annotations
@@ -15,55 +15,55 @@ from typing import Final
 
 from proxy.tracing.traces import PAGE, Trace
 
-HELD_BYTES: Final = 4 << 20  # for a collector that is slow, or yet to be reached
-TRY_S: Final = 0.1  # between two calls to somebody who has asked to be called
-ASKER_S: Final = 5.0  # for which that goes on
-AGAIN_S: Final = 5.0  # between two calls to the collector of the configuration
+HELD_BYTES: Final = 4 << 20  # buffer for a collector that is slow or not yet connected
+TRY_S: Final = 0.1  # connect retry interval for an on-demand trace
+ASKER_S: Final = 5.0  # how long those retries continue
+AGAIN_S: Final = 5.0  # reconnect interval for the configured collector
 UNDER_WAY: Final = {errno.EINPROGRESS, errno.EALREADY}
 CONNECTED: Final = {0, errno.EISCONN}
 
 
 class Collector:
-    """One trace's; `ended` says why nobody needs it any more."""
+    """Destination of one trace; `ended` holds the reason once the trace is over."""
 
     def __init__(self, trace: Trace, kind: int = socket.SOCK_DGRAM) -> None:
         self.trace = trace
-        self.lost = 0  # packets, until somebody counts them
+        self.lost = 0  # dropped packets not yet added to the counter
         self.ended = ""
         self.sock: socket.socket | None = None
-        if trace.collector == PAGE:  # it is enough that the tracer keeps them
+        if trace.collector == PAGE:  # status page traces are only stored by the tracer
             return
         host, _, port = trace.collector.partition(":")[2].rpartition(":")
         self.address = (host.strip("[]"), int(port))
         self.kind = (socket.AF_INET6 if ":" in self.address[0] else socket.AF_INET, kind)
 
     def send(self, packet: bytes) -> None:
-        """Give it a packet, now or in a moment."""
+        """Send or queue a HEP packet; the base class discards it."""
 
     def attend(self, now: float) -> None:
-        """See to the connection, if it has one."""
+        """Maintain the connection and flush queued packets; the base class does nothing."""
 
     def open(self) -> socket.socket:
-        """A socket that waits for nothing."""
+        """Create a non-blocking socket for this collector."""
         sock = socket.socket(*self.kind)
         sock.setblocking(False)
         return sock
 
     def close(self) -> None:
-        """Leave it alone."""
+        """Close the collector's socket, if it is open."""
         if self.sock is not None:
             self.sock.close()
             self.sock = None
 
 
 class DatagramCollector(Collector):
-    """By UDP."""
+    """Trace collector that receives HEP packets over UDP."""
 
     def __init__(self, trace: Trace) -> None:
         super().__init__(trace, socket.SOCK_DGRAM)
 
     def send(self, packet: bytes) -> None:
-        """Send it. A refusal is about the packet before, and keeps this one from leaving."""
+        """Send a HEP packet, retrying once on ECONNREFUSED, which concerns the previous packet."""
         for _ in range(2):
             try:
                 if self.sock is None:
@@ -75,28 +75,28 @@ class DatagramCollector(Collector):
                 self.lost += 1
                 if self.trace.ends_at:
                     self.ended = "nobody listens there"
-            except OSError as error:  # a full buffer, or no way there
+            except OSError as error:  # buffer full or no route
                 self.lost += 1
-                if error.errno != errno.EAGAIN:  # it may not have been connected
+                if error.errno != errno.EAGAIN:  # connect() may have failed
                     self.close()
                 return
 
 
 class StreamCollector(Collector):
-    """By TCP."""
+    """Trace collector that receives HEP packets over TCP."""
 
     def __init__(self, trace: Trace, now: float) -> None:
         super().__init__(trace, socket.SOCK_STREAM)
         self.packets: deque[bytes] = deque()
-        self.rest = b""  # of packets that have left in part
-        self.resting = 0  # how many these are
-        self.held = 0  # bytes of all that
+        self.rest = b""  # unsent remainder of partly written packets
+        self.resting = 0  # number of packets in that write
+        self.held = 0  # total buffered bytes
         self.is_up = False
         self.try_at = now
         self.until = now + ASKER_S
 
     def send(self, packet: bytes) -> None:
-        """Keep it until attend(), if there is room."""
+        """Queue a HEP packet until `attend()`, or drop it if the buffer is full."""
         if self.held + len(packet) > HELD_BYTES:
             self.lost += 1
             return
@@ -104,7 +104,7 @@ class StreamCollector(Collector):
         self.held += len(packet)
 
     def attend(self, now: float) -> None:
-        """Call, write what there is, and notice when the other side hangs up."""
+        """Connect if needed, detect a closed connection and write the queued packets."""
         try:
             if not self.is_up:
                 self._call(now)
@@ -144,7 +144,7 @@ class StreamCollector(Collector):
             self.held -= sent
 
     def _hang_up(self, now: float, why: str) -> None:
-        """What it had in part it does not get; the rest waits for the next connection."""
+        """Handle a lost connection: drop partly sent packets, keep the rest for the next one."""
         self.close()
         if self.rest:
             self.lost += self.resting
@@ -157,7 +157,7 @@ class StreamCollector(Collector):
 
 
 def collector_of(trace: Trace, now: float) -> Collector:
-    """The way that a trace's address names."""
+    """Create the collector that matches a trace's address: TCP, UDP or the status page."""
     if trace.collector.startswith("tcp:"):
         return StreamCollector(trace, now)
     return Collector(trace) if trace.collector == PAGE else DatagramCollector(trace)

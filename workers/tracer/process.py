@@ -1,7 +1,8 @@
-"""The process that sends copies of messages to Homer, sngrep and opensips-cli, by HEP 3.
+"""The tracer: sends copies of SIP messages to Homer, sngrep and opensips-cli as HEP 3.
 
-Workers leave copies in its ring, each with a bit for every trace that wants it. Orders of operators
-come by the same ring. What is traced stands on a page that this process alone writes.
+Workers put copies into its ring, each with one bit per matching trace. Operator commands arrive
+through the same ring. The active traces are published on a shared page that only this process
+writes.
 """
 
 from __future__ import annotations
@@ -25,17 +26,17 @@ from workers.tracer.trace_store import TraceMemory
 if TYPE_CHECKING:
     from workers.runtime.child import Child, Commit
 
-BATCH: Final = 500  # messages of a turn
-TURN_MS: Final = 20  # in which messages gather
-IDLE_MS: Final = 2_000  # while nobody traces: who wants to rings the bell
-NICENESS: Final = 5  # calls go before it
-NUMBERS: Final = 14  # of bits for traces; the next trace gets one that has long been idle
+BATCH: Final = 500  # messages per loop iteration
+TURN_MS: Final = 20  # time for messages to accumulate
+IDLE_MS: Final = 2_000  # sleep while no trace is active; starting one wakes the process
+NICENESS: Final = 5  # call processing has priority
+NUMBERS: Final = 14  # bits available for traces; a new trace gets a long-unused one
 FIRST: Final = 0  # the bit of [trace] hep
-V6: Final = 10  # how a sockaddr begins
+V6: Final = 10  # first byte of an IPv6 sockaddr (AF_INET6)
 
 
 def run(child: Child) -> int:
-    """Send until asked to stop."""
+    """Run the tracer until told to stop; return the exit code."""
     tracer = Tracer(child)
     child.beat()
     os.nice(NICENESS)
@@ -43,16 +44,17 @@ def run(child: Child) -> int:
 
 
 class Tracer:
-    """All traces of this node, and their collectors."""
+    """Manages this node's active traces and forwards traced messages to their collectors."""
 
     def __init__(self, child: Child) -> None:
         self._child = child
         self._page, self._ring = child.tables.traces, child.tables.traced
         self._counters = child.tables.slots.counters(child.slot)
-        self._collectors: dict[int, Collector] = {}  # by the bits of their traces
+        self._collectors: dict[int, Collector] = {}  # by trace bit number
         self._is_on = child.tables.trace_off.read() != self._edition  # [trace] hep
         self._last = FIRST  # the bit of the last trace that began
-        for trace in decode(self._page.read()):  # of a dead predecessor, whose connections are gone
+        # left by a previous tracer, whose TCP connections are gone
+        for trace in decode(self._page.read()):
             if trace.ends_at and trace.collector.startswith(("udp:", PAGE)):
                 self._collectors[trace.number] = collector_of(trace, time.monotonic())
                 self._last = trace.number
@@ -62,7 +64,7 @@ class Tracer:
 
     @property
     def _edition(self) -> bytes:
-        """That which this process serves by: `mode=off` holds until there is another."""
+        """The current configuration revision; `mode=off` lasts until the revision changes."""
         return b"%d" % self._child.board.active(self._child.slot)
 
     def _prepare(self, child: Child) -> Commit:
@@ -75,7 +77,7 @@ class Tracer:
         return commit
 
     def turn(self, now: float, wall_ms: int) -> int:
-        """Send what there is; the milliseconds until the next turn."""
+        """Forward pending messages; return the milliseconds until the next iteration."""
         messages, wall = self._ring.pop(BATCH), wall_ms // 1_000
         for wanted, addresses, moment_ns, data in messages:
             if wanted == INTERNAL_LISTENER:
@@ -111,10 +113,10 @@ class Tracer:
         self._memory.keep(source, to, moment_ns // 1_000, message)
         self._counters.add(TRACED, 1)
 
-    # -- what is traced ----------------------------------------------------------------------------
+    # -- starting and stopping traces --------------------------------------------------------------
 
     def _obey(self, order: bytes, now: float) -> None:
-        """Begin a trace, end one, or switch that of the configuration off or on."""
+        """Run an operator command: start or end a trace, or toggle the configured one."""
         wanted = orjson.loads(order)
         if "begin" in wanted:
             if len(self._collectors) < bounds.TRACES:
@@ -147,7 +149,7 @@ class Tracer:
         self._publish()
 
     def _use(self, wanted: str | None) -> None:
-        """Send everything to the collector of the configuration, if there is to be one."""
+        """Start, change or stop the trace to the `[trace] hep` collector."""
         self._child.tables.trace_off.write(b"" if self._is_on else self._edition)
         before = self._collectors.get(FIRST)
         if before is not None and (not self._is_on or before.trace.collector != wanted):
@@ -159,6 +161,6 @@ class Tracer:
         self._publish()
 
     def _publish(self) -> None:
-        """Let every worker know at once; who misses it looks a second later."""
+        """Publish the active traces and notify the workers, which also poll once a second."""
         self._page.write(encode([each.trace for each in self._collectors.values()]))
         tell_workers(self._child, InternalMessage.TRACES, b"")

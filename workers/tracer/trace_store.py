@@ -1,4 +1,4 @@
-"""What traces have copied lately, for the status page."""
+"""Stores recently traced SIP messages for the status page."""
 
 from __future__ import annotations
 
@@ -12,13 +12,13 @@ from workers.runtime.child import Child
 from workers.tables.runtime_dir import MESSAGES
 
 FILE_BYTES: Final = 16 << 20
-LOOK_S: Final = 10.0  # between two looks for what is too old
+LOOK_S: Final = 10.0  # interval between expiry checks
 FORGOTTEN_AT_ONCE: Final = 1_000
 HOUR_US: Final = 3_600_000_000
 
 
 class TraceMemory:
-    """Keeps messages as long as the history keeps events; there is no file before the first."""
+    """Stores traced messages for the history's retention time, in a file created on demand."""
 
     def __init__(self, child: Child) -> None:
         self._child = child
@@ -30,7 +30,7 @@ class TraceMemory:
             self._open()
 
     def keep(self, source: bytes, to: bytes, at_us: int, message: bytes) -> None:
-        """Remember a message between two sockaddrs."""
+        """Store a traced message with its source and destination sockaddrs."""
         if self._child.config.control.history_hours == 0:
             return
         if self._file is None and not self._has_failed:
@@ -43,7 +43,7 @@ class TraceMemory:
         self._file.keep(KeptMessage(at_us, here, there, call_id, message))
 
     def tick(self, now: float, wall: int) -> None:
-        """Forget what is too old."""
+        """Remove the stored messages that are older than `[control] history_hours`."""
         if now < self._look_at:
             return
         self._look_at = now + LOOK_S
@@ -64,5 +64,6 @@ class TraceMemory:
         except (ShmError, OSError) as error:
             self._has_failed = True
             self._child.log.warning("messages not kept", reason=error)
-            if not isinstance(error, ShmRefused):  # which a tracer before us still has
+            # ShmRefused: a previous tracer still owns the file
+            if not isinstance(error, ShmRefused):
                 self._path.unlink(missing_ok=True)

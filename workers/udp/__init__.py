@@ -1,1 +1,1 @@
-"""A UDP worker: receives, decides and sends."""
+"""The UDP worker process: receives, routes and sends SIP messages."""

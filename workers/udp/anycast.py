@@ -1,16 +1,17 @@
-"""Other nodes at our address: what reaches us of a request that is under way there goes to them.
+"""Anycast: passes each message to the node that has its transaction.
 
-Our Via says which node has sent a request on. An INVITE that comes again, its CANCEL and the ACK of
-a failure belong to the node that has made the call's record, later INVITEs within the call as well:
-it repeats a failure until it has the ACK. Two may have sent one INVITE on; then the one that hears
-the phone has it, and has changed the record last. As long as a policy waits there is no record, and
-its node tells the others that it has the INVITE. Who brings one to its end while a phone has said
-nothing tells them as well, for they may have heard that phone. A password belongs to the node that
-has asked for it, which knows what the nonce has been used for. All else within a call any node can
-do (proxy/dialog/replica.py).
+A response goes to the node named in this cluster's Via. A retransmitted INVITE, its CANCEL and the
+ACK for a failure go to the node that created the dialog record, and so do re-INVITEs, because that
+node retransmits a failure response until it gets the ACK. If two nodes forwarded the same INVITE,
+the one that receives the callee's responses owns it and is the last to have changed the record.
 
-Any other request may be sent on by several nodes. Its receiver answers all of them by the Via that
-came first; who gets such an answer once more tells the others.
+While a policy is still waiting there is no record, so its node announces the INVITE to the others.
+A node that ends an INVITE before a callee has responded announces that too, because the others may
+have received that callee's responses. Digest credentials go to the node that issued the nonce,
+which tracks its use. Any node can handle the other in-dialog requests (proxy/dialog/replica.py).
+
+Any other request may be forwarded by several nodes. Its recipient sends every response by the first
+Via it received; a node that gets such a response again passes it to the others.
 """
 
 from __future__ import annotations
@@ -42,38 +43,41 @@ if TYPE_CHECKING:
 
 RESPONSE: Final = b"SIP/2.0 "
 SET_UP: Final = (b"CANCEL ", b"ACK ", b"INVITE ")
-TRACKED: Final = b";did="  # in a Route of ours
-SIDE: Final = b";th="  # in a Contact that stands for one side of a hidden call
+TRACKED: Final = b";did="  # in this server's Route header
+SIDE: Final = b";th="  # in a Contact rewritten by topology hiding
 BEHIND: Final = b";branch="
 CANCELLED: Final = 487
-UNTOLD: Final = -1  # in a node's place
+UNTOLD: Final = -1  # pseudo node ID: the owner is not known yet
 LOOK_SECONDS: Final = 0.02
-LOOKS: Final = 15  # for as long as news may take
+LOOKS: Final = 15  # polls; covers the replication delay
 MOST_EARLY: Final = 1_000
 MOST_ELSEWHERE: Final = 10_000
-LONGEST: Final = 5  # digits of a node's number
-# The number of a node in a nonce (proxy/features/auth/nonce.py), and not in a cnonce.
+LONGEST: Final = 5  # maximum digits of a node ID
+# Matches the node ID in a nonce (proxy/features/auth/nonce.py), but not in a cnonce.
 ASKED_BY: Final = re.compile(rb'nonce(?<!cnonce)\s*=\s*"[0-9a-f]{12}([0-9a-f]{4})[0-9a-f]{28}"')
 
 
 class Siblings:
-    """Decides whose a datagram is, before this node looks at it."""
+    """Decides which anycast node owns a datagram, before this node processes it."""
 
     def __init__(self, child: Child, worker: WorkerContext) -> None:
         self.child = child
         self.worker = worker
         self.own = child.config.node.id
-        self.early = 0  # how many requests wait
-        self.elsewhere: dict[bytes, int] = {}  # the node where a policy has an INVITE
-        self.vias: list[bytes] = []  # ours, up to the number in them
+        self.early = 0  # number of requests waiting for their dialog to replicate
+        # INVITEs waiting in another node's policy, and that node
+        self.elsewhere: dict[bytes, int] = {}
+        self.vias: list[bytes] = []  # this node's Via values, up to the node ID
 
     def learn_vias(self) -> None:
-        """The worker has an identity, or another one."""
+        """Recompute the Via prefixes after the worker's identity has been set or changed."""
         own_end = len(b"%d" % self.own + BEHIND)
         self.vias = [via[5:-own_end] for via in self.worker.identity.vias]
 
     def takes(self, listener: int, sockaddr: bytes, data: bytes) -> bool:
-        """Whether a datagram has gone to another node, or will once it is known to which."""
+        """Return True if a datagram was passed to another node or is held until its owner is
+        known.
+        """
         is_response = data.startswith(RESPONSE)
         node = self.sender_of(listener, data) if is_response else self.whose(data)
         if node in (0, self.own):
@@ -84,17 +88,19 @@ class Siblings:
         return self.pass_on(node, stray)
 
     def pass_on(self, node: int, stray: Stray) -> bool:
-        """To another node, or to ours, where it comes to the worker that has the call."""
+        """Send a datagram through the clusterer to the owning worker on `node`, which may be this
+        one.
+        """
         message = node.to_bytes(2, "little") + stray.encode()
         return send_internal(self.child, CLUSTERER, STRAY, message)
 
     def tell(self, data: bytes) -> None:
-        """Let all other nodes know of a request that waits here, or a response to spare."""
+        """Send all other nodes a copy of a request that waits here, or of a duplicate response."""
         if not send_internal(self.child, CLUSTERER, COPY, data):
             self.worker.counters.add(INBOX_FULL, 1)
 
     def hear(self, told: bytes) -> None:
-        """What another node tells: it has a request, or ends one, or has an answer of ours."""
+        """Handle a copy from another node: an INVITE that it holds, a CANCEL or a response."""
         message = parse(told[2:])
         if not message.is_request:
             self.worker.layer.receive(message, self.worker.now)
@@ -107,7 +113,7 @@ class Siblings:
         self.elsewhere[key_of(message)] = int.from_bytes(told[:2], "little")
 
     def end(self, cancel: Message) -> None:
-        """Another node has brought an INVITE to its end that was sent on from here as well."""
+        """Give up an INVITE that this node also forwarded, because another node has ended it."""
         invite = self.worker.layer.invite_of(cancel)
         fork = invite.user.context if invite and isinstance(invite.user, ServerRequest) else None
         if fork is not None and not fork.final_status:
@@ -115,7 +121,7 @@ class Siblings:
             fork.give_away(CANCELLED, self.worker.now)
 
     def sender_of(self, listener: int, response: bytes) -> int:
-        """Which node has sent the request of a response, 0 if that does not say it."""
+        """Return the ID of the node named in a response's Via, or 0 if there is none."""
         via = self.vias[listener]
         at = response.find(via)
         if at < 0:
@@ -124,7 +130,7 @@ class Siblings:
         return int(digits) if digits.isdigit() and len(digits) <= LONGEST else 0
 
     def whose(self, request: bytes) -> int:
-        """Which node a request goes to; 0: any may take it; UNTOLD: we shall hear of its call."""
+        """Return the node that owns a request: 0 for any node, `UNTOLD` if not known yet."""
         try:
             node = self.creator_of(request) if request.startswith(SET_UP) else 0
             if (
@@ -133,12 +139,12 @@ class Siblings:
                 and self.is_unheard(request)
             ):
                 return UNTOLD
-        except SipherdError:  # the core says what is wrong; here it would end the worker
+        except SipherdError:  # the core reports the error; raising here would crash the worker
             node = 0
         return node or asked_by(request)
 
     def is_unheard(self, request: bytes) -> bool:
-        """Whether only the record of a hidden call says where this goes, which is not here yet."""
+        """Return True if a request needs a topology-hidden dialog that has not replicated yet."""
         message = parse(request)
         if not message.to_tag:
             return False
@@ -148,7 +154,9 @@ class Siblings:
         return bool(names_us) and uncovered(self.worker, message) is None
 
     def creator_of(self, request: bytes) -> int:
-        """Which node has sent an INVITE on, or will; 0: any may; UNTOLD: we shall hear of it."""
+        """Return the node that handles an INVITE transaction: 0 for any, `UNTOLD` if not known
+        yet.
+        """
         tracker = self.worker.dialogs
         if tracker is None:
             return 0
@@ -165,25 +173,25 @@ class Siblings:
         return get_u16(found.payload, AT_OWNER if by_owner else AT_NODE)
 
     def is_early(self, message: Message) -> bool:
-        """Whether a request whose call is not known here belongs to one all the same."""
+        """Return True if a CANCEL or re-INVITE must belong to a call that is not known here yet."""
         if message.method == "CANCEL":
             return self.worker.layer.invite_of(message) is None
         return message.method == "INVITE" and message.to_tag != b"" and TRACKED in message.data
 
 
 class Early(Timed):
-    """A request that was faster than the news of its call, for which it waits."""
+    """A request that arrived before its dialog was replicated, held until that happens."""
 
     def __init__(self, siblings: Siblings, stray: Stray) -> None:
         self.siblings = siblings
         self.stray = stray
         self.looks = 0
         self.most_looks = LOOKS
-        if stray.data.startswith(b"CANCEL "):  # an INVITE is told of when it has waited so long
+        if stray.data.startswith(b"CANCEL "):  # an INVITE is only announced after waiting this long
             self.most_looks += round(siblings.worker.trying_after / LOOK_SECONDS)
 
     def wait(self) -> bool:
-        """Whether there is room for it."""
+        """Start holding the request; return False if too many are already held."""
         if self.siblings.early >= MOST_EARLY:
             return False
         self.siblings.early += 1
@@ -191,12 +199,12 @@ class Early(Timed):
         return True
 
     def look_again(self, now: float) -> None:
-        """In a moment."""
+        """Schedule the next check for the request's owner."""
         self.looks += 1
         self.siblings.worker.layer.timers.start(now, LOOK_SECONDS, self, 0)
 
     def fire(self, timer: int, now: float) -> None:
-        """It goes to who has the call, or after a while to this node, which knows none."""
+        """Pass the request to its owner once known, or to this node after the last check."""
         node = self.siblings.whose(self.stray.data)
         if node == UNTOLD and self.looks < self.most_looks:
             self.look_again(now)
@@ -206,13 +214,13 @@ class Early(Timed):
 
 
 def is_end_of_set_up(message: Message, call: Dialog) -> bool:
-    """Whether this is the ACK of the answer that has begun a call: nobody waits for it here."""
+    """Return True if a message is the caller's ACK for the 2xx to the initial INVITE."""
     first = get_u32(call.payload, AT_INVITE_CSEQ)
     return message.method == "ACK" and call.from_caller and message.cseq == first
 
 
 def asked_by(request: bytes) -> int:
-    """Which node has asked for the password that a request brings; 0: it brings none."""
+    """Return the ID of the node that issued the nonce in a request's credentials, or 0."""
     found = None if request.startswith(b"ACK ") else ASKED_BY.search(request)
     return 0 if found is None else int(found[1], 16)
 
@@ -220,7 +228,7 @@ def asked_by(request: bytes) -> int:
 def siblings_of(
     child: Child, worker: WorkerContext, before: Siblings | None = None
 ) -> Siblings | None:
-    """None where this node has its addresses to itself; those `before` a reload stay."""
+    """Set up anycast routing, reusing `before` on a reload; return None without anycast."""
     if not child.config.cluster.anycast:
         return None
     siblings = before or Siblings(child, worker)

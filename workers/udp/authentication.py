@@ -1,9 +1,9 @@
-"""What a worker needs to know of users, domains and addresses.
+"""A worker's access to users, domains, addresses and the dialplan in the database.
 
-Users and aliases are asked for one by one. The lists of domains and addresses are read by the first
-worker and published to all; each takes over what is new once a second. A worker begins to serve
-when it has them, and when the phones that a database keeps are in their table. Once it serves, it
-does what a long list needs in small steps, and answers between them.
+Users and aliases are queried one at a time. The domain, address and dialplan lists are loaded by
+the first worker and published to all; each checks for changes once a second. A worker starts
+serving once it has the lists and the stored bindings are loaded. After that, it processes long
+lists in small steps and handles messages in between.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ from workers.settings.phones import AuthSettings
 from workers.settings.routing_rules import authentication_rules_of
 from workers.tables.users import ADDRESSES, DIALPLAN, DOMAINS, AccessTables, answers_of
 
-WORKERS_PER_NODE: Final = 1_024  # of which the nonces of two nodes never meet
+WORKERS_PER_NODE: Final = 1_024  # spacing of worker IDs, so that two nodes' nonces never collide
 LIST_KINDS: Final = {
     DOMAINS: Kind.DOMAINS,
     ADDRESSES: Kind.ADDRESSES,
@@ -43,17 +43,17 @@ LIST_KINDS: Final = {
 KINDS: Final = {SUBSCRIBER: Kind.SUBSCRIBER, ALIAS: Kind.ALIASES, URIS: Kind.URIS}
 NAMES: Final = {ADDRESSES: "address", DIALPLAN: "dialplan"}
 RETRY_SECONDS: Final = 5.0
-LATE_SECONDS: Final = 60.0  # an answer that takes long is still listened for
+LATE_SECONDS: Final = 60.0  # retry delay after a timeout; the late result is still accepted
 STEP_SECONDS: Final = 0.01
 ROWS_OF_A_STEP: Final = 500
-REFUSED_SECONDS: Final = 300.0  # a database without the table will not have it in five
-HASHES_SECONDS: Final = 300.0  # between two looks at which hashes the users have
+REFUSED_SECONDS: Final = 300.0  # a missing table will not appear within five seconds
+HASHES_SECONDS: Final = 300.0  # interval between checks of which digest hashes the users have
 
 AskStorage = Callable[[int, list[Field], Pending], None]
 
 
 class Lists:
-    """The lists of the database: loaded by one worker, taken over by all."""
+    """The domain, address and dialplan lists: loaded by one worker and applied by all."""
 
     def __init__(
         self, child: Child, tables: AccessTables, worker: WorkerContext, ask: AskStorage
@@ -66,15 +66,16 @@ class Lists:
         self.load_at = dict.fromkeys(LIST_KINDS, 0.0 if child.first else float("inf"))
         self.look_at = 0.0
         self.has_looked = False
-        self.hashes: tuple[bool, bool, bool] | None = None  # which of them any user has
+        # available hashes: MD5, SHA-256, SHA-512-256
+        self.hashes: tuple[bool, bool, bool] | None = None
         self.serves = False
-        self.taken: dict[int, int] = {}  # hashes of those in use
+        self.taken: dict[int, int] = {}  # content hashes of the lists in use
         self.being_taken: set[int] = set()
-        self.readings = 0  # of lists, by this worker
-        self.published: dict[int, int] = {}  # which of them was the last of each list
+        self.readings = 0  # number of list loads by this worker
+        self.published: dict[int, int] = {}  # per list: the last load that was published
 
     def tick(self) -> None:
-        """Once a second, while serving: ask for what is due, take over what is new."""
+        """Query the lists that are due and apply newly published ones; called once a second."""
         self.serves = True
         for number in LIST_KINDS:
             if self.worker.now >= self.load_at[number]:
@@ -85,21 +86,23 @@ class Lists:
 
     @property
     def is_complete(self) -> bool:
-        """Whether all is there that decides answers, or a database that had it is away."""
+        """True once all data needed to handle requests is loaded, or all databases are down."""
         status = orjson.loads(self.child.tables.storage.read() or b"{}")
         if all(database["state"] == "down" for database in status.get("databases", ())):
             return bool(status)
-        # That of version 0.1.0, which an upgrade replaces after the workers, tells of no hashes.
+        # The storage process of version 0.1.0, replaced after the workers in an upgrade, does not
+        # report hashes.
         has_looked = self.has_looked or "away" not in status
-        # Nor has it a dialplan, whose question it does not know.
+        # It does not support the dialplan query either.
         known = {DOMAINS, ADDRESSES, *(LIST_KINDS if "lists" in status else ())}
         seen = [self.seen[number] for number in known]
         return has_looked and all(seen) and status["loaded"]
 
     def look(self) -> None:
-        """Ask by which hashes users can show their passwords: no others are offered.
+        """Query which digest algorithms the stored hashes support; only those are offered.
 
-        Where the policy finds the passwords, the table need not exist.
+        The query is skipped if the policy supplies the passwords, because the table need not exist
+        then.
         """
         self.look_at = self.worker.now + HASHES_SECONDS
         auth = self.worker.features.get(Authentication)
@@ -111,7 +114,7 @@ class Lists:
         self.ask(Kind.HASHES, [], pending)
 
     def looked(self, pending: Pending) -> None:
-        """The database has answered, or has not."""
+        """Handle the result of the digest algorithm query; retry later if it failed."""
         found = pending.result
         if not found or found.status == Status.UNAVAILABLE:
             self.look_at = self.worker.now + RETRY_SECONDS
@@ -123,12 +126,12 @@ class Lists:
             self.offer()
 
     def offer(self) -> None:
-        """Let phones be offered what the database has said last."""
+        """Set the digest algorithms offered in challenges from the last database result."""
         if self.hashes is not None and Authentication in self.worker.features:
             self.worker.features[Authentication].offer(self.hashes)
 
     def refresh(self) -> None:
-        """Take over what somebody has published."""
+        """Apply any lists that have been published since the last check."""
         for number in LIST_KINDS:
             page, place = self.tables.list_in(number)
             is_new = page.generation(place) != self.seen[number]
@@ -136,7 +139,7 @@ class Lists:
                 self.do(self.take_over(number))
 
     def do(self, steps: Iterator[None]) -> None:
-        """Do a long work in steps; at once as long as nobody is served."""
+        """Run a long task in timed steps while serving, or to completion before that."""
         if self.serves:
             Steps(self.worker, steps).fire(0, self.worker.now)
         else:
@@ -144,7 +147,7 @@ class Lists:
                 pass
 
     def begin_anew(self) -> None:
-        """Take over the domains, by objects that are new, and have all lists read once more."""
+        """Reapply the domain list to newly created objects, and reload all lists."""
         self.seen[DOMAINS] = 0
         self.offer()
         self.look_at = self.worker.now
@@ -153,25 +156,25 @@ class Lists:
         self.refresh()
 
     def load(self, number: int) -> None:
-        """Ask the database for a list; again after a while, until it answers."""
+        """Query the database for a list, and schedule a retry in case no result arrives."""
         self.load_at[number] = self.worker.now + RETRY_SECONDS
         self.ask(LIST_KINDS[number], [], ListQuestion(partial(self.loaded, number)))
 
     def loaded(self, number: int, fetched: Any) -> None:
-        """The database has answered, or has not; or it answers after all."""
+        """Handle the result of a list query: rows, a failure or a timeout."""
         if isinstance(fetched, Late):
             self.load_at[number] = self.worker.now + LATE_SECONDS
         if fetched and fetched.status == Status.FAILED:
             self.load_at[number] = self.worker.now + REFUSED_SECONDS
             page, place = self.tables.list_in(number)
             if not page.generation(place):
-                page.publish(place, [])  # who has no such table has no such rows
+                page.publish(place, [])  # a missing table counts as an empty list
         if fetched and fetched.status == Status.ANSWERED:
             self.load_at[number] = float("inf")
             self.do(self.publish(number, fetched.rows))
 
     def publish(self, number: int, rows: list[Row]) -> Iterator[None]:
-        """Let all workers have a list, unless a later reading of it has been quicker."""
+        """Publish a list to all workers, in steps, unless a newer load was published first."""
         reading = self.readings = self.readings + 1
         data = [len(rows).to_bytes(4, "little")]
         for place in range(0, len(rows), ROWS_OF_A_STEP):
@@ -187,11 +190,11 @@ class Lists:
             self.child.log.error("list too long", reason=error)
 
     def take_over(self, number: int) -> Iterator[None]:
-        """Use the list that somebody has published."""
+        """Apply a published list to this worker, in steps."""
         page, place = self.tables.list_in(number)
         found = page.read_packed(place)
         if found is None:
-            return  # being published at this moment
+            return  # it is being published right now
         generation, data = found
         if number == DOMAINS:
             rows = list(unpacked(data))
@@ -210,7 +213,7 @@ class Lists:
         self.seen[number] = generation
 
     def tell_mistakes(self, table: str, rules: AddressGroups | Dialplan) -> None:
-        """Say which rows of a table cannot be used."""
+        """Log the invalid rows of an address or dialplan table."""
         log = self.child.log
         for reason in rules.mistakes:
             log.warning("row ignored", table=table, reason=reason)
@@ -219,45 +222,47 @@ class Lists:
 
 
 class Steps(Timed):
-    """A long work of a worker, which does other things between its steps."""
+    """Timer that runs a long task one step at a time, so the worker can handle messages."""
 
     def __init__(self, worker: WorkerContext, steps: Iterator[None]) -> None:
         self.worker = worker
         self.steps = steps
 
     def fire(self, timer: int, now: float) -> None:
-        """The next step."""
+        """Run the next step and schedule the following one, unless the task is finished."""
         for _ in self.steps:
             self.worker.layer.timers.start(now, STEP_SECONDS, self, timer)
             return
 
 
 class ListQuestion(Pending):
-    """A question for a list: an answer that comes late is used, too."""
+    """Pending query for a database list, which also accepts a late result."""
 
     def __init__(self, loaded: Callable[[Any], None]) -> None:
         super().__init__()
         self.loaded = loaded
 
     def finish(self, result: Any) -> None:
-        """The answer, or LATE; or LATE and then the answer."""
+        """Pass a result to the callback; after a `LATE` timeout, the real result may still
+        follow.
+        """
         Pending.finish(self, result)
         self.loaded(result)
 
 
 class ListWaiter:
-    """Who waits for an answer about all users."""
+    """Adapter that passes a finished `Pending` to a callback."""
 
     def __init__(self, loaded: Callable[[Pending], None]) -> None:
         self.loaded = loaded
 
     def resume(self, pending: Pending) -> None:
-        """The answer, or LATE."""
+        """Call the callback with the finished or timed-out query."""
         self.loaded(pending)
 
 
 def access_of(child: Child, worker: WorkerContext, ask: AskStorage) -> Lists | None:
-    """Let a worker's node know what the database knows; None where no database is used."""
+    """Set up a worker's user lookup, authentication and lists; None if no database is used."""
     tables = child.tables.access
     if tables is None:
         return None
@@ -284,7 +289,7 @@ def access_of(child: Child, worker: WorkerContext, ask: AskStorage) -> Lists | N
 
 
 def use_rules(child: Child, worker: WorkerContext) -> None:
-    """Let a worker's node authenticate by the settings of another revision."""
+    """Apply a new configuration revision's `[auth]` settings to a worker."""
     tables, settings = child.tables.access, child.config.auth
     if tables is None:
         return
@@ -299,7 +304,7 @@ def use_rules(child: Child, worker: WorkerContext) -> None:
 
 
 def nonces_of(child: Child, settings: AuthSettings) -> Nonces:
-    """The nonces of a worker, different from those of all others."""
+    """Create a worker's nonce generator, whose nonces differ from all other workers'."""
     return Nonces(
         child.secret,
         child.config.node.id * WORKERS_PER_NODE + child.index,
@@ -310,12 +315,12 @@ def nonces_of(child: Child, settings: AuthSettings) -> Nonces:
 
 
 def rules_of(child: Child) -> AuthenticationRules:
-    """The configured rules."""
+    """Build the digest authentication rules from the configuration."""
     return authentication_rules_of(child.config, child.listeners[0].host)
 
 
 def tell_others(child: Child, news: bytes) -> None:
-    """Pass on to the other workers what the database has said of a key."""
+    """Broadcast the result of a credentials query to the other workers."""
     tables = child.tables
     for worker in tables.places.at_work():
         if worker != child.index and tables.inboxes[worker] is not None:

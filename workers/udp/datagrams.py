@@ -1,6 +1,6 @@
-"""What datagrams.pyx does, in plain Python: one datagram per system call.
+"""Pure-Python equivalent of datagrams.pyx, with one system call per datagram.
 
-Python finds this where that one is not compiled.
+It is imported when that module is not compiled.
 """
 
 from __future__ import annotations
@@ -22,21 +22,21 @@ Incoming = tuple[int, bytes, int, bytes]
 Outgoing = tuple[bytes, Address, int, Transaction | None]
 
 BATCH: Final = 64
-BACKLOG: Final = 3  # full batches in a row: more work than one worker has time for
+BACKLOG: Final = 3  # consecutive full batches that mean this worker is overloaded
 MOST_BYTES: Final = 65_536
 MOST_DISCARDED: Final = 65_536
-LOOKED_AT: Final = 2_048  # bytes of a banned source's datagram, for an emergency call
+LOOKED_AT: Final = 2_048  # bytes of a banned source's datagram checked for an emergency call
 SEND_PATIENCE_MS: Final = 20
 SO_TIMESTAMPNS: Final = 35  # asm-generic/socket.h
 SO_MEMINFO: Final = 55
 MEMINFO: Final = struct.Struct("9I")  # linux/sock_diag.h; the last is SK_MEMINFO_DROPS
 TIMESPEC: Final = struct.Struct("qq")
-# What says nothing of the socket: nobody sends, or an earlier datagram found nobody.
+# Harmless receive errors: nothing to read, or an ICMP error for an earlier datagram.
 NOTHING: Final = (BlockingIOError, InterruptedError, ConnectionRefusedError)
 
 
 def stops(guard: FloodGuard, sockaddr: bytes, data: bytes) -> bool:
-    """Whether the flood guard drops a datagram. Responses were asked for: they are not counted."""
+    """Return True if the flood guard drops a datagram; responses are exempt and not counted."""
     if data.startswith(b"SIP/2.0") or not guard.stops(source_at(sockaddr)):
         return False
     if guard.may_look() and guard.spares(data[:LOOKED_AT]):
@@ -54,13 +54,13 @@ class DatagramSocket:
         self.guard: FloodGuard | None = None
         self.siblings: Any = None
         self.waited_ns = 0
-        self.refusal = 0  # why the kernel did not send, the last time
+        self.refusal = 0  # errno of the last failed send
         self._full_batches = 0
         self._socket = socket.socket(fileno=fd)
         self._socket.setsockopt(socket.SOL_SOCKET, SO_TIMESTAMPNS, 1)
 
     def __del__(self) -> None:
-        self._socket.detach()  # the descriptor is somebody else's
+        self._socket.detach()  # the descriptor is owned elsewhere
 
     def receive(
         self,
@@ -70,7 +70,9 @@ class DatagramSocket:
         batch: list[Incoming],
         limit: int = BATCH,
     ) -> int:
-        """Take in what waits, at most `limit` datagrams; returns how many there were."""
+        """Receive up to `limit` datagrams, append this worker's to `batch`, return the number
+        read.
+        """
         found = self._take(min(limit, BATCH), now_ns)
         self.waited_ns = min(max(now_ns - found[0][0], 0), most_ns) if found else 0
         received_ns = now_ns - self.waited_ns
@@ -94,7 +96,7 @@ class DatagramSocket:
         return len(found)
 
     def _take(self, limit: int, now_ns: int) -> list[tuple[int, bytes, bytes]]:
-        """When the kernel received each datagram, its sender's sockaddr, and the datagram."""
+        """Read up to `limit` datagrams as (kernel timestamp, source sockaddr, data)."""
         found: list[tuple[int, bytes, bytes]] = []
         while len(found) < limit:
             try:
@@ -107,19 +109,19 @@ class DatagramSocket:
         return found
 
     def discard(self) -> int:
-        """Throw away what waits, at most MOST_DISCARDED; how many datagrams that were."""
+        """Discard up to `MOST_DISCARDED` queued datagrams and return how many there were."""
         discarded = 0
         while discarded < MOST_DISCARDED and (found := self._take(BATCH, 0)):
             discarded += len(found)
         return discarded
 
     def drops(self) -> int:
-        """How many datagrams the kernel has dropped because the receive buffer was full."""
+        """Return the number of datagrams the kernel dropped because the receive buffer was full."""
         values = self._socket.getsockopt(socket.SOL_SOCKET, SO_MEMINFO, MEMINFO.size)
         return int(MEMINFO.unpack(values)[-1])
 
     def send(self, outbox: list[Outgoing], failed: list[Outgoing]) -> None:
-        """Send each; what the kernel refuses for good is appended to `failed`."""
+        """Send each outbox entry; append those that fail permanently to `failed`."""
         for entry in outbox:
             try:
                 self._send(entry[0], _name(entry[1]))
@@ -128,7 +130,7 @@ class DatagramSocket:
                 failed.append(entry)
 
     def _send(self, data: bytes, name: tuple[str | int, ...]) -> None:
-        """Send it; a full send buffer is waited for at most SEND_PATIENCE_MS."""
+        """Send one datagram, waiting up to `SEND_PATIENCE_MS` if the send buffer is full."""
         try:
             self._socket.sendto(data, socket.MSG_DONTWAIT, name)
         except BlockingIOError:
@@ -139,13 +141,13 @@ class DatagramSocket:
 
 
 def _sockaddr(name: tuple[str, int] | tuple[str, int, int, int]) -> bytes:
-    """A sender as the kernel has it."""
+    """Convert a Python socket address tuple into raw sockaddr bytes."""
     raw = address_of(name[0].partition("%")[0].encode(), name[1]).sockaddr
     return raw if len(name) == 2 else raw[:24] + struct.pack("=I", name[3])
 
 
 def _name(address: Address) -> tuple[str | int, ...]:
-    """A receiver as Python's sockets have it."""
+    """Convert an `Address` into a Python socket address tuple."""
     host = address.host.decode().strip("[]")
     if not address.is_v6:
         return host, address.port

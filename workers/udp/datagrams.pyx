@@ -1,11 +1,11 @@
-"""UDP sockets in batches: recvmmsg and sendmmsg, and the hand-off to the worker that owns a call.
+"""Batched UDP I/O with recvmmsg and sendmmsg, and hand-off to the worker that owns a call.
 
-One system call brings in up to BATCH datagrams. What is to be sent is sorted by destination and
-size, and runs of equal size to one destination - a trunk's, a load balancer's - go through the
-kernel once (UDP_SEGMENT); each still arrives as a datagram of its own. Whoever receives a datagram
-looks no further than its Call-ID: if another worker owns it, the bytes go to that worker's inbox.
+One system call receives up to BATCH datagrams. Outgoing datagrams are sorted by destination and
+size, and runs of equal size to one destination (a trunk, a load balancer) pass through the kernel
+once (UDP_SEGMENT); each still arrives as a separate datagram. The receiving worker reads only the
+Call-ID: if another worker owns it, the bytes go to that worker's inbox.
 
-A worker has one thread, so it keeps the interpreter's lock through its system calls.
+A worker has one thread, so it holds the GIL during system calls.
 """
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize, PyBytes_GET_SIZE
 from libc.errno cimport EAGAIN, ECONNREFUSED, EINTR, errno
@@ -71,21 +71,21 @@ cdef extern from "poll.h":
 
 cdef enum:
     BATCH = 64
-    ROOM = 65536 + 1088  # no power of two, or all messages would share a few lines of the cache
+    ROOM = 65536 + 1088  # not a power of two, or all buffers would share a few cache lines
     RUN = 64  # UDP_MAX_SEGMENTS of every kernel that has the option
     RUN_BYTES = 60000
     SEGMENT = 1400  # a larger datagram may exceed the path's MTU, which segments must not
     VECTORS = 512
-    WINDOW = 256  # entries ordered at a time: what a rank and an index of one byte can tell apart
-    BACKLOG = 3  # full batches in a row: more work than one worker has time for
+    WINDOW = 256  # entries sorted at a time: rank and index must each fit in one byte
+    BACKLOG = 3  # consecutive full batches that mean this worker is overloaded
     MOST_DISCARDED = 65536
     CONTROL = 32
     SEND_PATIENCE_MS = 20
-    MOST_PLAIN = 65536  # datagrams sent one by one where segments are refused again and again
+    MOST_PLAIN = 65536  # maximum datagrams sent singly after segmentation fails repeatedly
     SOL_UDP = 17
     UDP_SEGMENT = 103  # linux/udp.h
-    LOOKED_AT = 2048  # bytes of a banned source's datagram, for an emergency call
-    STAMP = 64  # room for the kernel's time of receipt
+    LOOKED_AT = 2048  # bytes of a banned source's datagram checked for an emergency call
+    STAMP = 64  # buffer for the kernel's receive timestamp
     SO_TIMESTAMPNS = 35  # asm-generic/socket.h
     SO_MEMINFO = 55  # asm-generic/socket.h
     MEMINFO_DROPS = 8  # linux/sock_diag.h, SK_MEMINFO_DROPS
@@ -95,7 +95,7 @@ cdef enum:
 
 cdef bint is_stopped(FloodGuard guard, const unsigned char *sockaddr, const char *data,
                      size_t size) except *:
-    """Whether the flood guard drops a datagram. Responses were asked for: they are not counted."""
+    """Return True if the flood guard drops a datagram; responses are exempt and not counted."""
     if size >= 7 and memcmp(data, <const char *>b"SIP/2.0", 7) == 0:
         return False
     if not guard.stops(source_number(sockaddr)):
@@ -108,14 +108,14 @@ cdef bint is_stopped(FloodGuard guard, const unsigned char *sockaddr, const char
 
 
 def stops(FloodGuard guard, bytes sockaddr, bytes data):
-    """Whether `guard` drops a datagram of this sender."""
+    """Return True if `guard` drops this datagram from the sender `sockaddr`."""
     cdef bytes padded = sockaddr + bytes(28)
     return is_stopped(guard, <const unsigned char *>PyBytes_AS_STRING(padded),
                       PyBytes_AS_STRING(data), PyBytes_GET_SIZE(data))
 
 
 cdef uint64_t source_number(const unsigned char *sockaddr) noexcept:
-    """As proxy.limits.source.source_of, from the sockaddr of a received datagram."""
+    """Return the flood guard's source key for a raw sockaddr, like `source_of`."""
     cdef uint64_t number = 0
     cdef int i
     cdef int v4_at = 4
@@ -135,9 +135,9 @@ cdef class DatagramSocket:
     """One bound UDP socket of one worker."""
     cdef readonly int fd
     cdef readonly int listener
-    cdef public int plain  # so many datagrams leave one by one before segments are tried again
-    cdef int refusals  # of segments, since some have left
-    cdef readonly int refusal  # why the kernel did not send, the last time
+    cdef public int plain  # datagrams to send singly before segmentation is tried again
+    cdef int refusals  # segmentation failures since the last success
+    cdef readonly int refusal  # errno of the last failed send
     cdef mmsghdr *incoming
     cdef mmsghdr *outgoing
     cdef iovec *into
@@ -147,7 +147,7 @@ cdef class DatagramSocket:
     cdef char *controls
     cdef bytes last_source
     cdef public FloodGuard guard
-    cdef public object siblings  # who takes what another node at our address has to see to
+    cdef public object siblings  # intercepts datagrams that belong to another anycast node
     cdef int full_batches
     cdef int written  # headers of `incoming` whose length the kernel may have changed
     cdef char *stamp
@@ -194,13 +194,13 @@ cdef class DatagramSocket:
     def receive(
         self, Dispatch dispatch, int64_t now_ns, int64_t most_ns, list batch, int limit=BATCH
     ):
-        """Take in what waits, at most `limit` datagrams; returns how many there were.
+        """Receive up to `limit` datagrams and return the number read.
 
-        Ours are appended to `batch` as (listener, sockaddr, received_ns, data), the shape an
-        inbox gives; the others have been handed off, and answers to pings noted. The kernel's
-        stamp of the first one says how long it waited: `waited_ns`, which cannot be more than
-        `most_ns`; the others are taken to have come with it. Raises OSError for what a socket
-        cannot recover from.
+        This worker's datagrams are appended to `batch` as (listener, sockaddr, received_ns, data),
+        the format of an inbox. The others are handed off, and NAT keepalive responses are recorded.
+        `waited_ns` is set to the first datagram's queueing time, from its kernel timestamp and
+        capped at `most_ns`; the others are assumed to have arrived with it. Raises OSError for
+        unrecoverable socket errors.
         """
         cdef int i, count, spread
         cdef bytes data, source
@@ -208,7 +208,7 @@ cdef class DatagramSocket:
         cdef object siblings = self.siblings
         cdef list pongs = dispatch.pongs
         cdef int64_t received_ns, pong
-        cdef object moment  # the same number, one object for all of them
+        cdef object moment  # received_ns as one Python object shared by the batch
         self.waited_ns = 0
         self.incoming[0].msg_hdr.msg_controllen = STAMP
         limit = min(limit, BATCH)
@@ -217,7 +217,7 @@ cdef class DatagramSocket:
         count = recvmmsg(self.fd, self.incoming, limit, MSG_DONTWAIT, NULL)
         self.written = max(count, 0)
         if count < 0:
-            # an ICMP error that belongs to an earlier send is not the receiver's business
+            # ignore an ICMP error caused by an earlier send
             if errno in (EAGAIN, EINTR, ECONNREFUSED):
                 return 0
             raise OSError(errno, os.strerror(errno))
@@ -247,7 +247,7 @@ cdef class DatagramSocket:
         return count
 
     cdef int64_t stamped_ns(self, int64_t unknown) noexcept:
-        """When the kernel received the first datagram, by the wall clock."""
+        """Return the kernel's wall-clock receive time of the first datagram, or `unknown`."""
         cdef cmsghdr *control = CMSG_FIRSTHDR(&self.incoming[0].msg_hdr)
         cdef timespec *when
         if (control == NULL or control.cmsg_level != SOL_SOCKET
@@ -257,7 +257,7 @@ cdef class DatagramSocket:
         return when.tv_sec * 1000000000 + when.tv_nsec
 
     def discard(self):
-        """Throw away what waits, at most MOST_DISCARDED; how many datagrams that were."""
+        """Discard up to MOST_DISCARDED queued datagrams and return how many there were."""
         cdef int count = BATCH
         cdef int discarded = 0
         self.written = BATCH
@@ -268,7 +268,9 @@ cdef class DatagramSocket:
         return discarded
 
     cdef bytes source_of(self, int i):
-        """The sender's raw sockaddr; a run of datagrams from one sender shares one object."""
+        """Return the raw source sockaddr; consecutive datagrams from one sender share one
+        object.
+        """
         cdef socklen_t size = self.incoming[i].msg_hdr.msg_namelen
         cdef bytes last = self.last_source
         if PyBytes_GET_SIZE(last) != <Py_ssize_t>size or memcmp(
@@ -278,7 +280,7 @@ cdef class DatagramSocket:
         return self.last_source
 
     def drops(self):
-        """How many datagrams the kernel has dropped because the receive buffer was full."""
+        """Return the number of datagrams the kernel dropped because the receive buffer was full."""
         cdef uint32_t values[MEMINFO_VALUES]
         cdef socklen_t size = sizeof(values)
         if getsockopt(self.fd, SOL_SOCKET, SO_MEMINFO, values, &size) < 0:
@@ -286,10 +288,10 @@ cdef class DatagramSocket:
         return values[MEMINFO_DROPS]
 
     def send(self, list outbox, list failed):
-        """Send entries (data, address, listener, transaction), those of one call in their order.
+        """Send (data, address, listener, transaction) entries, keeping each call's order.
 
-        What the kernel refuses for good is appended to `failed`; a full send buffer is waited
-        for at most SEND_PATIENCE_MS.
+        Entries that fail permanently are appended to `failed`. A full send buffer is waited for at
+        most SEND_PATIENCE_MS.
         """
         cdef Py_ssize_t at = 0
         cdef Py_ssize_t end = len(outbox)
@@ -309,8 +311,8 @@ cdef class DatagramSocket:
             elif errno == EINTR or (errno == EAGAIN and self.writable()):
                 continue
             elif self.outgoing[0].msg_hdr.msg_iovlen > 1:
-                # a device that cannot segment (EIO), a path with a small MTU (EINVAL): these leave
-                # one by one, and ever more of the next while that goes on
+                # The device cannot segment (EIO) or the path MTU is small (EINVAL): send these
+                # singly, and back off exponentially while the failures continue.
                 run = <int>self.outgoing[0].msg_hdr.msg_iovlen
                 self.plain = min(run << min(self.refusals, 16), MOST_PLAIN)
                 self.refusals += 1
@@ -340,9 +342,9 @@ cdef class DatagramSocket:
 
     cdef int load_run(self, list outbox, Py_ssize_t at, Py_ssize_t end, iovec *pieces,
                       bint segments) except -1:
-        """How many entries from `at` on can leave as `segments` of one: same destination and size.
+        """Count the entries from `at` that can be sent as segments of one buffer.
 
-        The last may be shorter.
+        They must have the same destination and size; only the last may be shorter.
         """
         cdef tuple entry = <tuple>outbox[at]
         cdef bytes data = <bytes>entry[0]
@@ -367,7 +369,7 @@ cdef class DatagramSocket:
         return run
 
     cdef address(self, msghdr *header, tuple entry):
-        """The destination of a message, with no control data."""
+        """Set a message header's destination address and clear its control data."""
         cdef bytes sockaddr = (<Address>entry[1]).sockaddr
         header.msg_name = PyBytes_AS_STRING(sockaddr)
         header.msg_namelen = <socklen_t>PyBytes_GET_SIZE(sockaddr)
@@ -385,7 +387,7 @@ cdef class DatagramSocket:
         (<uint16_t *>CMSG_DATA(control))[0] = size
 
     cdef bint writable(self) noexcept:
-        """Wait briefly for room in the send buffer."""
+        """Wait briefly for space in the send buffer; return True if there is some."""
         cdef pollfd waiting
         waiting.fd = self.fd
         waiting.events = POLLOUT
@@ -394,10 +396,10 @@ cdef class DatagramSocket:
 
 
 cdef list in_runs(list outbox):
-    """The entries with those of one size to one destination together; each call's in their order.
+    """Reorder the outbox into runs of equal size and destination, keeping each call's order.
 
-    A datagram's rank is how many of its call stand before it. All of one rank leave before those
-    of the next, and within a rank larger ones first, for a run may end with a shorter one.
+    A datagram's rank is the number of earlier datagrams of the same call. Lower ranks are sent
+    first; within a rank larger datagrams come first, because a run may end with a shorter one.
     """
     cdef Py_ssize_t at
     cdef list ordered
@@ -410,7 +412,7 @@ cdef list in_runs(list outbox):
 
 
 cdef order_window(list outbox, Py_ssize_t at, int count, list ordered):
-    """Append `count` entries from `at` on to `ordered`, sorted by what in_runs says."""
+    """Append `count` entries from index `at` to `ordered`, in the order `in_runs` describes."""
     cdef unsigned char ranks[WINDOW]  # by the lowest bits of a call's hash
     cdef uint64_t keys[WINDOW]
     cdef uint64_t rank, destination, size
@@ -425,7 +427,7 @@ cdef order_window(list outbox, Py_ssize_t at, int count, list ordered):
         data = <bytes>entry[0]
         transaction = <Transaction>entry[3]
         rank = 0
-        # what we answer without a transaction has no other message to keep an order with
+        # a stateless response has no ordering constraint with other messages
         if transaction is not None or (<const unsigned char *>data)[0] != c"S":
             call = 0 if transaction is None else transaction.call
             if not call:
@@ -441,7 +443,7 @@ cdef order_window(list outbox, Py_ssize_t at, int count, list ordered):
 
 
 cdef void sort(uint64_t *keys, int count) noexcept:
-    """Shell's sort, for keys that are few and often in order."""
+    """Sort `keys` in place with Shell sort, which suits few, mostly ordered keys."""
     cdef int gap = 1
     cdef int i, at
     cdef uint64_t key

@@ -1,8 +1,9 @@
-"""Who owns a call, and the way to each owner's inbox.
+"""Hands each datagram to the inbox of the worker that owns its Call-ID.
 
-What most likely needs no state stays where it was received, and is spared the way and a wake-up; if
-it does need some, `hand_over` sends it after all. Under a backlog it goes to its owner as well, so
-that the work spreads. Calls that were under way when other workers came stay with who has them.
+Requests that probably need no state stay with the receiving worker, which saves a hand-off and a
+wake-up; if one does need state, `hand_over` passes it on later. Under a backlog they go to their
+owner too, to spread the load. Calls in progress when new workers took over stay with the draining
+worker.
 """
 
 from __future__ import annotations
@@ -25,9 +26,9 @@ WAKE = rings.WAKE
 
 
 class Predecessor:
-    """A worker that has handed over: the calls that it keeps, and the way to it.
+    """A draining worker of an older generation: its remaining calls and its inbox.
 
-    `listeners` holds its number of each of our listeners, -1 for one that it does not know.
+    `listeners` holds its number for each of this worker's listeners, or -1 if it has none.
     """
 
     def __init__(
@@ -44,8 +45,7 @@ class Predecessor:
 
 
 class Dispatch:
-    """Takes this worker's place, the shard table, the inbox and the eventfd of every place, and
-    the worker's counters."""
+    """Passes datagrams to the inbox of the worker that owns their Call-ID, and wakes it."""
 
     def __init__(
         self,
@@ -62,25 +62,26 @@ class Dispatch:
         self.counters = counters
         self.sleepers: dict[int, Inbox] = {}
         self.predecessors: list[Predecessor] | None = None
-        self.pongs: list[int] | None = None  # answers to NAT pings, while there are any
+        # NAT keepalive responses; None if they are not collected
+        self.pongs: list[int] | None = None
 
     def owns(self, call_id: bytes) -> bool:
-        """Whether what comes for a new call with this Call-ID is for this worker."""
+        """Return True if this worker owns new calls with this Call-ID."""
         return self.shards.owner(hash_call_id(call_id)) == self.index
 
     def precede(self, predecessors: list[Predecessor]) -> None:
-        """These workers have handed over: the calls that they keep are theirs."""
+        """Set the draining workers, whose remaining calls are still routed to them."""
         self.predecessors = predecessors or None
 
     def hand_over(self, listener: int, sockaddr: bytes, data: bytes) -> bool:
-        """As pass_on, for a request that turns out to need state; wakes the owner at once."""
+        """Pass a request that needs state to its owner and wake it; False if the call is local."""
         if not self.pass_on(listener, sockaddr, 0, data):
             return False
         self.wake()
         return True
 
     def pass_on(self, listener: int, sockaddr: bytes, received_ns: int, data: bytes) -> bool:
-        """True if the datagram belongs to another worker and is no longer ours."""
+        """Pass a datagram to the worker that owns its call; return False if that is this worker."""
         call = call_id_hash(data)
         if self.predecessors is not None and self.pass_back(
             call, listener, sockaddr, received_ns, data
@@ -98,7 +99,7 @@ class Dispatch:
     def pass_back(
         self, call: int, listener: int, sockaddr: bytes, received_ns: int, data: bytes
     ) -> bool:
-        """True if a worker that has handed over keeps this call, and got the datagram."""
+        """Pass a datagram to the draining worker that has its call; return False if none has."""
         for each in self.predecessors or ():
             if each.kept.has(call):
                 number = listener if listener >= STREAM_LISTENERS else each.listeners[listener]
@@ -116,7 +117,7 @@ class Dispatch:
         received_ns: int,
         data: bytes,
     ) -> None:
-        """Leave a datagram in another worker's inbox, or lose it as a full socket does."""
+        """Put a datagram into another worker's inbox; drop and count it if the inbox is full."""
         outcome = inbox.push(listener, sockaddr, received_ns, data)
         if outcome == FULL:
             self.counters.add(INBOX_FULL, 1)
@@ -126,5 +127,5 @@ class Dispatch:
             self.sleepers[place] = inbox
 
     def wake(self) -> None:
-        """Wake the owners that were asleep when something was put into their inbox."""
+        """Wake the workers that were asleep when a datagram was put into their inbox."""
         wake_owners(self.sleepers, self.eventfds)

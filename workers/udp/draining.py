@@ -1,4 +1,4 @@
-"""The calls of a worker that drains: published, so that their datagrams come back to it."""
+"""Publishes a draining worker's calls, so that their datagrams are passed back to it."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from proxy.transaction.layer import Outgoing, TransactionLayer
 
 
 class DrainingPublisher:
-    """The calls of a worker whose sockets others read: published, so that they come back here."""
+    """Publishes a draining worker's calls, so the new workers pass their datagrams back."""
 
     def __init__(self, kept: DrainingCalls, layer: TransactionLayer) -> None:
         self.kept = kept
@@ -18,18 +18,20 @@ class DrainingPublisher:
             self.add(call)
 
     def add(self, call: int) -> None:
-        """Keep one more; what the set has no room for is recognised by its branches (R4)."""
+        """Publish a Call-ID hash; a call that does not fit is recognized by its branches (R4)."""
         if call not in self.calls and self.kept.add(call):
             self.calls.add(call)
 
     def note(self, outbox: list[Outgoing]) -> None:
-        """Before these are sent: their answers are to come here."""
+        """Publish the calls of outgoing messages before sending, so that responses come back
+        here.
+        """
         for data, _, _, transaction in outbox:
             if transaction is not None:
                 self.add(transaction.call or call_id_hash(data))
 
     def sweep(self) -> None:
-        """Let go of the calls that have ended."""
+        """Unpublish the calls that have no transactions left."""
         ended = self.calls - self.layer.calls()
         for call in ended:
             self.kept.remove(call)

@@ -1,7 +1,7 @@
-"""One turn of a UDP worker: all that happens between two sleeps.
+"""One iteration of a UDP worker's event loop.
 
-Receive a batch from every socket, hand off what other workers own, take in what they handed to us,
-run the core on all of it, fire due timers, send everything. Then sleep until something happens.
+Receive a batch from every socket, hand off datagrams that other workers own, read those handed in,
+run the proxy core on them, fire due timers and send everything. Then sleep until the next event.
 """
 
 from __future__ import annotations
@@ -38,24 +38,24 @@ if TYPE_CHECKING:
     from workers.udp.draining import DrainingPublisher
     from workers.udp.resolver import Resolver
 
-Event = tuple[int, int]  # a descriptor and what epoll says of it
+Event = tuple[int, int]  # a descriptor and its epoll event mask
 
 BATCH = 64
-EVENTS = 16  # that epoll tells at a time; by default it makes room for a thousand, each time
-FEWEST = 8  # a turn takes in, however long each of them takes
-LONG_TURN = 0.002  # seconds of work after which answers should be on their way
-IDLE_SECONDS = 0.1  # the longest sleep between two heartbeats while there is anything to do
-STALE_SECONDS = 2.0  # between two turns: what waits then may have been sent as long ago
+EVENTS = 16  # per epoll call; the default allocates room for a thousand each time
+FEWEST = 8  # minimum batch size, however slow each message is
+LONG_TURN = 0.002  # seconds of work after which responses should be sent
+IDLE_SECONDS = 0.1  # maximum sleep between heartbeats while the worker is busy
+STALE_SECONDS = 2.0  # after a stall this long, queued datagrams are considered stale
 SECOND = 1.0
-NAP = 0.002  # seconds in which more answers to pings gather: each would cost a wake-up
-OFTEN = 0.05  # seconds between two looks at what may be over
-BRIEF = 0.01  # how long timers may wait for something else to do
-SHORT = 80  # bytes of a message in the log
+NAP = 0.002  # seconds to let NAT keepalive responses accumulate, saving wake-ups
+OFTEN = 0.05  # seconds between timeout checks
+BRIEF = 0.01  # seconds that timers may be delayed to share a wake-up
+SHORT = 80  # bytes of a message shown in the log
 TRANSPORT_ERROR = int(Stimulus.TRANSPORT_ERROR)
 
 
 class EventLoop:
-    """The sockets, the inbox and the core of one worker, and what it does with them."""
+    """A UDP worker's event loop: receives from sockets and inbox, runs the core, sends."""
 
     def __init__(
         self,
@@ -72,39 +72,43 @@ class EventLoop:
         self.layer = core.worker.layer
         self.counters = core.worker.counters
         self.sockets = sockets
-        self.reading: list[DatagramSocket] = []  # of these sockets
-        self.by_descriptor: dict[int, DatagramSocket] = {}  # the same
-        self.found: list[DatagramSocket] | None = None  # those epoll found readable; None: unasked
+        self.reading: list[DatagramSocket] = []  # the sockets currently being read
+        self.by_descriptor: dict[int, DatagramSocket] = {}  # the same sockets, by descriptor
+        # sockets that epoll found readable; None if not polled
+        self.found: list[DatagramSocket] | None = None
         self.senders = {sock.listener: sock for sock in reversed(sockets)}
         self.dispatch = dispatch
         self.inbox = inbox
         self.wake_fd = wake_fd
         self.readers = readers
         self.resolver = resolver
-        self.neighbours: dict[int, DatagramSocket] = {}  # read when epoll says so
-        self.lent: list[DatagramSocket] = []  # the neighbours' that were found readable
+        # the next worker's sockets, read when epoll reports them
+        self.neighbours: dict[int, DatagramSocket] = {}
+        self.lent: list[DatagramSocket] = []  # the next worker's sockets that were found readable
         self.guard: FloodGuard | None = None
-        self.waits: list[Callable[[float], None]] = []  # told the time: what may be over
-        self.waits_at = 0.0  # when they are told next: not after each turn, which may be short
+        # timeout checks, called with the current time
+        self.waits: list[Callable[[float], None]] = []
+        self.waits_at = 0.0  # time of the next timeout check; iterations may be much shorter
         self.each_second: list[Callable[[], None]] = []
         self.second_at = 0.0
-        self.taken_at = 0.0  # when it was last awake; 0: nothing waits that nobody looked after
-        self.emptied_at = 0.0  # when the last turn began that left nothing unread
+        self.taken_at = 0.0  # start of the last iteration; 0 if no stale data can be queued
+        self.emptied_at = 0.0  # start of the last iteration that emptied the sockets
         self.traffic = Traffic(self.counters)
-        self.waited_ns = 0  # how long the oldest of what this turn took in had waited
-        self.standing_ns = 0  # the same where the turn could not take in all there was
-        self.heard_at = 0.0  # when anything came in
-        self.passed_at = 0.0  # when time was last let pass
-        self.longest = IDLE_SECONDS  # it may sleep; once: who is woken has something to do
-        self.streams: StreamSender | None = None  # None: there is nothing but UDP
-        self.pongs = 0  # that the pinger has still to hear of
-        self.may_nap = False  # nothing came but answers to pings, and more of them will
-        self.keeping: DrainingPublisher | None = None  # what others have to know before it is sent
-        self.most = BATCH  # to take in at a time
-        self.worked = 0.0  # the processor time of this process after a turn that was full
+        self.waited_ns = 0  # queueing time of the oldest datagram in this iteration
+        self.standing_ns = 0  # the same, counting only queues that were not emptied
+        self.heard_at = 0.0  # time of the last received message
+        self.passed_at = 0.0  # time when timers were last run
+        self.longest = IDLE_SECONDS  # maximum duration of the next sleep; reset after each sleep
+        self.streams: StreamSender | None = None  # None if only UDP is configured
+        self.pongs = 0  # NAT keepalive responses not yet processed by the pinger
+        self.may_nap = False  # only NAT keepalive responses arrived, and more will follow
+        # set while draining: publishes calls before sending
+        self.keeping: DrainingPublisher | None = None
+        self.most = BATCH  # current batch size
+        self.worked = 0.0  # CPU time after the last full batch
 
     def take(self) -> bool:
-        """Take in what is there, decide, fire timers, send; whether a batch was full."""
+        """Run one iteration: receive, route, fire timers, send. Return True if a batch was full."""
         received_ns = self.tell_time()
         stood_still = self.worker.now - self.taken_at
         if stood_still > STALE_SECONDS and self.taken_at > 0:
@@ -119,7 +123,7 @@ class EventLoop:
         if handed_in:
             self.counters.add(HANDED_IN, len(handed_in))
             handed_ns = handed_in[0][2]
-            if handed_ns:  # else it is no datagram, or came with no time
+            if handed_ns:  # otherwise it is not a datagram or has no timestamp
                 self.look_at(received_ns - handed_ns, len(handed_in) == self.most)
         self.watch_queues(received_ns)
         if count and not (batch or handed_in) and self.worker.now < self.passed_at + BRIEF:
@@ -127,7 +131,7 @@ class EventLoop:
             self.counters.add(RECEIVED_DATAGRAMS, count)
             self.counters.add(TURNS, 1)
             self.gather_pongs(count, more)
-            return more  # answers to pings, or what others see to: there is nothing to do
+            return more  # only keepalive responses or handed-off datagrams: nothing to do
         self.passed_at = self.worker.now
         if handed_in:
             self.traffic.received(handed_in)
@@ -148,13 +152,13 @@ class EventLoop:
         return more
 
     def gather_pongs(self, count: int, more: bool) -> None:
-        """Let the next answers to pings wait for each other, if there was nothing else."""
+        """Allow a short sleep to batch NAT keepalive responses if nothing else arrived."""
         pongs = len(self.dispatch.pongs or ())
         self.may_nap = not more and pongs == self.pongs + count
         self.pongs = pongs
 
     def listen(self) -> list[Incoming]:
-        """Let in what this node's processes say; gives the datagrams that workers handed over."""
+        """Process internal messages during start-up; return the datagrams found in the inbox."""
         self.tell_time()
         came = self.inbox.pop(BATCH)
         self.core.receive_batch([each for each in came if each[0] == INTERNAL_LISTENER])
@@ -162,7 +166,9 @@ class EventLoop:
         return [each for each in came if each[0] != INTERNAL_LISTENER]
 
     def fit(self, is_full: bool) -> None:
-        """Take in fewer at a time if each takes long: what has to be sent waits for the last."""
+        """Adapt the batch size to the CPU time per batch, because output waits for the whole
+        batch.
+        """
         before = self.worked
         self.worked = time.thread_time() if is_full else 0.0
         took = self.worked - before if before > 0 else 0.0
@@ -172,9 +178,9 @@ class EventLoop:
             self.most = min(self.most * 2, BATCH)
 
     def receive(self, now_ns: int, batch: list[Incoming]) -> int:
-        """Read each socket that may have something; how many datagrams, ours and others'."""
+        """Read the ready sockets into `batch`; return the datagram count, including hand-offs."""
         now = self.worker.now
-        # What the wall clock says of the past is believed no further than this.
+        # Cap queueing times, because the wall clock may have been changed.
         most_ns = int((now - self.emptied_at) * 1e9)
         count = 0
         self.waited_ns = self.standing_ns = 0
@@ -194,20 +200,20 @@ class EventLoop:
         return count
 
     def look_at(self, waited_ns: int, is_full: bool) -> None:
-        """The oldest of a batch has waited so long; a full batch leaves more behind."""
+        """Record the queueing time of a batch's oldest message; a full batch means a backlog."""
         self.waited_ns = max(self.waited_ns, waited_ns)
         if is_full:
             self.standing_ns = max(self.standing_ns, waited_ns, 1)
 
     def watch_queues(self, now_ns: int) -> None:
-        """Let the shedder know how long messages have waited by now."""
+        """Report the current queueing times to overload control."""
         shedder = self.worker.shedder
         waited, standing = self.waited_ns / 1e9, self.standing_ns / 1e9
         shedder.observe(waited, standing, self.worker.now)
         shedder.date(waited, standing, now_ns)
 
     def help_out(self, now_ns: int, most_ns: int, batch: list[Incoming]) -> int:
-        """Read the neighbours' sockets that nobody else is awake for."""
+        """Read the next worker's ready sockets into `batch`; return the datagram count."""
         count = 0
         for sock in self.lent:
             count += sock.receive(self.dispatch, now_ns, most_ns, batch)
@@ -216,10 +222,10 @@ class EventLoop:
         return count
 
     def discard(self, stood_still: float) -> None:
-        """Throw away what came while this process was stopped, or could not run.
+        """Discard the datagrams that were queued while this process was stopped or starved.
 
-        Whoever sent it sends it again, or has long turned to another node: an old REGISTER would
-        undo what that one has accepted since.
+        Their senders will retransmit or have failed over to another node, where an old REGISTER
+        would undo newer registrations.
         """
         count = 0
         for sock in (*self.reading, *self.neighbours.values()):
@@ -228,13 +234,13 @@ class EventLoop:
         self.worker.log.warning("stood still", seconds=round(stood_still, 1), dropped=count)
 
     def use_guard(self, guard: FloodGuard | None) -> None:
-        """Let another guard watch the sockets: whom it trusts has changed."""
+        """Install a new flood guard on all sockets, after a configuration change."""
         self.guard = guard
         for sock in (*self.sockets, *self.neighbours.values()):
             sock.guard = guard
 
     def tell_time(self) -> int:
-        """Tell everybody what time it is; the wall clock in nanoseconds."""
+        """Update the worker's and the flood guard's clocks; return the wall time in nanoseconds."""
         wall_ns = time.time_ns()
         self.worker.set_time(time.monotonic(), wall_ns // 1_000_000)
         if self.guard is not None:
@@ -242,7 +248,9 @@ class EventLoop:
         return wall_ns
 
     def let_time_pass(self, now: float) -> None:
-        """Fire what is due; an exception costs the timer that raised it and no more."""
+        """Fire due timers and periodic tasks; an exception affects only the timer that raised
+        it.
+        """
         try:
             self.layer.timers.fire_due(now)
             if self.resolver.running or self.resolver.waiting:
@@ -259,7 +267,7 @@ class EventLoop:
                 act()
 
     def flush(self) -> None:
-        """Send the outbox, each listener's part by its own socket."""
+        """Send the outbox, each message through its listener's socket."""
         outbox = self.layer.outbox
         self.layer.outbox = []
         if self.keeping is not None:
@@ -279,7 +287,9 @@ class EventLoop:
             self.report(failed)
 
     def report(self, failed: list[Outgoing]) -> None:
-        """Tell transactions that their datagram could not leave (§17.1.4)."""
+        """Log failed sends and signal a transport error to their transactions (RFC 3261
+        §17.1.4).
+        """
         self.counters.add(SEND_ERRORS, len(failed))
         for data, address, listener, transaction in failed:
             self.worker.log.warning(
@@ -296,14 +306,14 @@ class EventLoop:
                     self.core.survive(error)
 
     def reason_unsent(self, address: Address, listener: int) -> str:
-        """Why a message could not leave, for the log."""
+        """Return a log text that explains why a message could not be sent."""
         if address.transport:
             return "its connection is closed" if address.flow else "no process takes it"
         sock = self.senders.get(listener, self.sockets[0])
         return os.strerror(sock.refusal)
 
     def rest(self, poll: Callable[[float, int], list[Event]]) -> list[Event]:
-        """Sleep by `poll` until something happens; what has, on other than our own descriptors."""
+        """Sleep in `poll` until an event arrives; return the events this loop does not handle."""
         if self.may_nap:
             self.may_nap = False
             time.sleep(NAP)
@@ -327,13 +337,14 @@ class EventLoop:
         return others
 
     def poll_timeout(self) -> float:
-        """How long the worker may sleep, seconds."""
-        if self.layer.outbox:  # what came of a datagram that could not be sent
+        """Return how long the worker may sleep, in seconds."""
+        if self.layer.outbox:  # messages caused by a failed send
             return 0.0
         wait = self.longest
         if wait > IDLE_SECONDS:
             wait = min(wait, self.second_at - time.monotonic())
         deadline = self.layer.timers.next_deadline()
-        if deadline is not None:  # a timer alone is no reason to wake: there is soon a message
+        # delay timers slightly: a message will probably wake the worker anyway
+        if deadline is not None:
             wait = min(wait, max(deadline - time.monotonic(), BRIEF))
         return max(wait, 0.0)

@@ -1,4 +1,4 @@
-"""The gateways of one worker, as the configuration and a database's tables have them now."""
+"""Keeps a worker's gateways in sync with the configuration and the database tables."""
 
 from __future__ import annotations
 
@@ -17,14 +17,14 @@ from workers.udp.media import EngineFollower
 
 
 class GatewayFollower:
-    """Takes over what a reload, or the tables of a database, say of gateways and media engines."""
+    """Applies gateway and media relay changes from a reload or the database to a worker."""
 
     def __init__(self, child: Child, worker: WorkerContext, engines: EngineFollower | None) -> None:
         tables = child.tables
         self._child = child
         self._worker = worker
         self._engines = engines
-        self._config: Config | None = None  # by which it looked last
+        self._config: Config | None = None  # configuration at the last refresh
         self._source = GatewaySource(child.config.node.runtime_dir, tables.gateways)
         self._known = Destinations(tables.destinations, child.config.node.id, worker.clock)
         self._addresses = GatewayAddresses(worker)
@@ -34,20 +34,20 @@ class GatewayFollower:
 
     @property
     def is_complete(self) -> bool:
-        """Whether the tables have come in, if only as they were last, or cannot be read."""
+        """True once the gateway tables are loaded, possibly from an old snapshot, or unreadable."""
         wanted = {name for name, each in self._child.config.gateways.items() if each.table}
-        read = self._source.read  # an old book lacks what is new
+        read = self._source.read  # an old snapshot lacks newly configured sets
         has_engines = PUBLISHED in read or not self._child.config.media.table
         is_there = has_engines and wanted <= read.get("groups", {}).keys()
         return is_there or self._child.tables.gateways.loads > 0
 
     def look(self) -> None:
-        """Once a second, and after a reload."""
+        """Refresh the gateways and their addresses; called once a second and after a reload."""
         self.refresh()
         self._addresses.look()
 
     def refresh(self) -> None:
-        """Take over what has been published."""
+        """Rebuild the worker's gateways and media relays if their definitions have changed."""
         table, config = self._child.tables.gateways, self._child.config
         is_new = self._source.look(config.gateways)
         if is_new:
@@ -55,12 +55,12 @@ class GatewayFollower:
             gateways.take_patience(config.gateways)
             switch(self._source, table, self._known)
             self._addresses.look()  # their addresses are protected from the first request on
-        if is_new or config is not self._config:  # after a reload the worker's names are new
+        if is_new or config is not self._config:  # a reload resets the worker's local host names
             self._config = config
             take_names(self._worker, self._source.groups)
             if self._engines is not None:
                 self._engines.use(engine_sets(config.media, self._source.read), config.media.music)
 
     def _register(self, data: bytes) -> None:
-        """Register at a carrier, as the timekeeper wants it."""
+        """Start an outbound registration with a carrier, as requested by the timekeeper."""
         Registering(self._worker, GatewayRegistration.read(data)).begin()

@@ -1,9 +1,8 @@
-"""What a worker has been ordered to do, and how far it has come with it.
+"""A worker's lifecycle: executing the supervisor's commands and reporting its phase.
 
-A worker prepares, serves, and one day takes on nothing new: because others have taken its place and
-read its sockets, or because the server stops. Then it goes on with the calls that are under way,
-says how many those are, and leaves when it is told to. The commands stand in
-proxy/shm/worker_table.py.
+A worker prepares, serves, and eventually stops accepting new calls, because new workers have taken
+over its sockets or the server is stopping. It then finishes its calls in progress, reports how many
+remain, and exits when told to. The commands are defined in proxy/shm/worker_table.py.
 """
 
 from __future__ import annotations
@@ -33,15 +32,15 @@ if TYPE_CHECKING:
     from workers.udp.tallies import Tallies
 
 BEAT_MS: Final = 100
-OPEN_S: Final = 3.0  # for answers, when the server stops: what rings on is carried on elsewhere
-ACK_S: Final = 1.0  # in which the ACK of a 200 that was sent comes back
-RETRY_AFTER: Final = (5, 15)  # seconds: by then another node has the address, or this one is back
+OPEN_S: Final = 3.0  # wait for responses at shutdown; calls still ringing continue elsewhere
+ACK_S: Final = 1.0  # time to wait for the ACK of a 200 that was just sent
+RETRY_AFTER: Final = (5, 15)  # seconds; by then another node has the address, or this one is back
 TIMESPEC: Final = struct.Struct("qq")
 AWAY: Final = frozenset({WorkerCommand.DRAIN, WorkerCommand.CLOSE})
 
 
 class Lifecycle:
-    """One worker's orders, and what follows from them."""
+    """Executes the supervisor's commands in a worker: prepare, serve, drain, reject, exit."""
 
     def __init__(
         self,
@@ -65,25 +64,27 @@ class Lifecycle:
             self.bell.register(fd, select.POLLIN)
         self.order = WorkerCommand.PREPARE
         self.seen = -1
-        self.refused_at = self.answered_at = 0.0  # the order came; an INVITE had its last answer
-        self.invites = 0  # without one
+        # times of the shutdown command and the last final INVITE response
+        self.refused_at = self.answered_at = 0.0
+        self.invites = 0  # INVITEs without a final response
         self.use_policy = use_policy  # called when refuses() has changed
 
-    # -- before it serves --------------------------------------------------------------------------
+    # -- before serving ----------------------------------------------------------------------------
 
     def stand_by(self) -> bool:
-        """Wait until there is something to do; False when there never will be."""
+        """Report readiness and wait for the next command; return False if the worker must exit."""
         self.places.reach(self.place, WorkerPhase.READY)
         while True:
             order = self.places.ordered(self.place)
-            self.child.beat()  # after the look: what holds by then is taken over before it serves
+            # after reading the command, so a committed revision is applied before serving
+            self.child.beat()
             if order is not WorkerCommand.PREPARE:
                 return order is not WorkerCommand.LEAVE
             if not self.wait(BEAT_MS):
                 return False
 
     def wait(self, most_ms: int) -> bool:
-        """Wait for the supervisor to ring; False: it is gone."""
+        """Wait up to `most_ms` for a wake-up from the supervisor; return False if it is gone."""
         for fd, _ in self.bell.poll(most_ms):
             if fd == self.child.parent_fd:
                 return False
@@ -91,14 +92,14 @@ class Lifecycle:
         return True
 
     def hear(self) -> None:
-        """The supervisor has rung: there are orders."""
+        """Reset the eventfd through which the supervisor signals new commands."""
         with suppress(BlockingIOError):
             os.eventfd_read(self.child.stop_fd)
 
-    # -- orders ------------------------------------------------------------------------------------
+    # -- commands ----------------------------------------------------------------------------------
 
     def look(self) -> bool:
-        """Do what is ordered by now, and say so; False: leave."""
+        """Execute and acknowledge the supervisor's current command; return False to exit."""
         version, order = self.places.version, self.places.ordered(self.place)
         if order is not self.order:
             before, self.order = self.order, order
@@ -121,9 +122,10 @@ class Lifecycle:
         return True
 
     def serve(self) -> None:
-        """From now on the sockets are ours."""
+        """Start reading this worker's sockets and enter the serving phase."""
         self.read_only(self.loop.sockets)
-        if self.child.beaten_at:  # the loop drops what has waited long for the one before
+        # a restart: the loop discards datagrams that have been queued too long
+        if self.child.beaten_at:
             waited_s = max((longest_wait_s(each.fd) for each in self.loop.sockets), default=0.0)
             self.loop.taken_at = max(self.child.beaten_at, time.monotonic() - waited_s)
         before = self.tallies.answer_for_sockets(self.places.drops(self.place))
@@ -131,30 +133,34 @@ class Lifecycle:
         self.places.reach(self.place, WorkerPhase.SERVING)
 
     def read_only(self, wanted: list[Any]) -> None:
-        """Read these sockets, and no others."""
+        """Register exactly these sockets with epoll for reading."""
         wanted_fds = {each.fd: each for each in wanted}
         before = self.loop.by_descriptor
         for fd in before.keys() - wanted_fds.keys():
             self.poller.unregister(fd)
         for fd in wanted_fds.keys() - before.keys():
-            # of those who sleep and would read it, the kernel wakes one (neighbours.py)
+            # the kernel wakes only one of the sleeping readers (neighbours.py)
             self.poller.register(fd, select.EPOLLIN | select.EPOLLEXCLUSIVE)
         self.loop.reading, self.loop.by_descriptor = wanted, wanted_fds
 
     def drain(self) -> None:
-        """Others read our sockets from now on; what is under way stays here, whoever asks."""
+        """Start draining: new workers read the sockets, and calls in progress stay here."""
         self.tallies.let_go_of_sockets()
         dispatch = self.loop.dispatch
-        dispatch.shards = dispatch.shards.copy()  # ours, as they were; the table is others' now
+        # keep the old mapping; the shared one now belongs to the new workers
+        dispatch.shards = dispatch.shards.copy()
         kept = self.child.tables.kept[self.place]
         assert kept is not None
         self.loop.keeping = DrainingPublisher(kept, self.worker.layer)
         self.loop.each_second.append(self.loop.keeping.sweep)
 
     def notice(self) -> None:
-        """Something has changed that others do: who came before us, and who reads what."""
+        """Update the list of draining workers and the sockets to read after a worker table
+        change.
+        """
         places = self.places
-        own = places.generation(self.place)  # a place may be a later one's by now
+        # a worker index may have been reused by a newer generation
+        own = places.generation(self.place)
         self.loop.dispatch.precede(
             [
                 each
@@ -168,19 +174,20 @@ class Lifecycle:
             self.read_only([each for each in self.loop.sockets if ours >> each.listener & 1])
             self.use_policy()
 
-    # -- what is still to do -----------------------------------------------------------------------
+    # -- remaining work ----------------------------------------------------------------------------
 
     def report(self) -> None:
-        """Say how much is under way."""
+        """Report the draining phase and the number of unfinished requests to the supervisor."""
         unfinished = self.unfinished()
         has_more = bool(unfinished) or self.may_be_asked_again()
         phase = WorkerPhase.DRAINING if has_more else WorkerPhase.EMPTY
         self.places.reach(self.place, phase, unfinished)
 
     def unfinished(self) -> int:
-        """How many requests wait for an answer here.
+        """Return the number of requests that still await a response in this worker.
 
-        When the server stops, the next start or another node takes what has none for seconds.
+        At shutdown, transactions count only for a few seconds; the next start or another node takes
+        them over.
         """
         worker = self.worker
         delayed = worker.features.get(DelayedAnswers)
@@ -189,7 +196,9 @@ class Lifecycle:
         return worker.pendings.open + parked + (worker.layer.unfinished() if waits else 0)
 
     def may_be_asked_again(self) -> bool:
-        """Whether something may still come that only this worker knows how to take."""
+        """Return True if retransmissions or ACKs may still arrive that only this worker can
+        handle.
+        """
         worker, layer = self.worker, self.worker.layer
         if not self.places.stopping:
             return bool(len(layer.servers) + len(layer.clients))
@@ -200,7 +209,7 @@ class Lifecycle:
         return self.answered_at > 0 and worker.now - self.answered_at < ACK_S
 
     def refuses(self, policy: Policy) -> Policy:
-        """The policy as it is applied: what is new is refused while the worker takes on nothing."""
+        """Return the policy to run, wrapped to reject new requests while stopping or draining."""
         if self.order is WorkerCommand.REFUSE:
             return refusing(policy, None, self.worker.counters)
         if self.order in AWAY and self.loop.reading:
@@ -210,7 +219,7 @@ class Lifecycle:
 
 
 def longest_wait_s(fd: int) -> float:
-    """For how long the first datagram has lain in a socket, which notes when each arrives."""
+    """Return how many seconds the oldest datagram has been queued in a socket, or 0."""
     with suppress(OSError), socket.socket(fileno=os.dup(fd)) as sock:
         room = socket.CMSG_SPACE(TIMESPEC.size)
         for *_, stamp in sock.recvmsg(0, room, socket.MSG_PEEK | socket.MSG_DONTWAIT)[1]:
@@ -220,7 +229,7 @@ def longest_wait_s(fd: int) -> float:
 
 
 def refusing(policy: Policy, listeners: frozenset[int] | None, counters: Counters) -> Policy:
-    """A policy that refuses what is no dialog's; with `listeners`, what came in by one of them."""
+    """Wrap a policy to reject out-of-dialog requests with 503, on `listeners` or on all."""
 
     async def decide(request: Any) -> None:
         if request.in_dialog or (listeners is not None and request.listener not in listeners):

@@ -1,4 +1,4 @@
-"""The sockets by which a worker speaks to media engines: one for each, opened when first needed."""
+"""A worker's control sockets to media relays (rtpengine), one each, opened on demand."""
 
 from __future__ import annotations
 
@@ -28,11 +28,11 @@ from workers.settings.media import NG_PORT
 from workers.settings.value_types import parse_endpoint
 from workers.udp.resolver import SocketWatcher
 
-AT_ONCE: Final = 64  # answers that are read before anything else happens
+AT_ONCE: Final = 64  # maximum responses read in one go
 
 
 class EngineSockets:
-    """Connected sockets, so that nobody but an engine is heard."""
+    """Connected UDP sockets to media relays, so that only the relays' datagrams are received."""
 
     def __init__(self, watch: SocketWatcher) -> None:
         self._watch = watch
@@ -40,8 +40,9 @@ class EngineSockets:
         self.by_descriptor: dict[int, socket.socket] = {}
 
     def send(self, engine: str, datagram: bytes) -> None:
-        """Send to an engine by its address; what is lost is sent again."""
-        with suppress(OSError, ValueError):  # another node's record may name anything
+        """Send a datagram to a media relay; errors are ignored because it is retransmitted."""
+        # an address in another node's dialog record may be invalid
+        with suppress(OSError, ValueError):
             opened = self._by_engine.get(engine) or self._open(engine)
             opened.send(datagram)
 
@@ -59,11 +60,11 @@ class EngineSockets:
         return opened
 
     def receive(self, fd: int, media: Anchoring, core: ProxyCore) -> None:
-        """Act on what an engine has sent; a mistake of ours costs nobody else."""
+        """Read and process a media relay's responses; an exception affects only that response."""
         for _ in range(AT_ONCE):
             try:
                 datagram = self.by_descriptor[fd].recv(DATAGRAM_BYTES)
-            except OSError:  # nothing more, or nobody there
+            except OSError:  # nothing more to read, or the relay is unreachable
                 return
             try:
                 media.engines.received(datagram)
@@ -72,13 +73,13 @@ class EngineSockets:
 
 
 class EngineFollower:
-    """What a worker knows of the engines that there are, and whom their operator wants."""
+    """Keeps a worker's media relay sets and their enabled state up to date."""
 
     def __init__(self, child: Child, worker: WorkerContext, sockets: EngineSockets) -> None:
         self._table = child.tables.gateways
         self._sets: EngineSets = {}
         self._unused: set[tuple[int, str]] | None = (
-            None  # in which set who gets none, though it does in others
+            None  # (set, relay) pairs disabled in that set but enabled in another
         )
         self._known = Destinations(child.tables.destinations, child.config.node.id, worker.clock)
         name = f"{child.config.node.id:x}.{os.getpid():x}.{time.time_ns():x}"
@@ -87,7 +88,7 @@ class EngineFollower:
         install_media(worker, self._media)
 
     def use(self, sets: EngineSets, music: str) -> None:
-        """Bring new calls to these from now on, and play this file to who waits."""
+        """Set the media relays for new calls and the music on hold file."""
         self._media.music = music
         self._media.silent.clear()
         self._sets = sets
@@ -95,7 +96,7 @@ class EngineFollower:
         self.look()
 
     def look(self) -> None:
-        """Once a second, and when there are others."""
+        """Apply the operator's enable/disable overrides; called once a second and on changes."""
         sets, known = self._sets, self._known
         unused = {
             (number, entry.uri)

@@ -1,4 +1,4 @@
-"""A worker's part in keeping phones behind a NAT reachable (proxy/registrar/nat_pings.py)."""
+"""Sends a worker's share of the NAT keepalive pings (see proxy/registrar/nat_pings.py)."""
 
 from __future__ import annotations
 
@@ -18,14 +18,15 @@ if TYPE_CHECKING:
     from workers.udp.event_loop import EventLoop
 
 TURN_S: Final = 0.2
-TOLD: Final = 4_096  # numbers in one message
-TRIES: Final = 1_000  # one in as many as there are workers is found
+TOLD: Final = 4_096  # ping numbers per internal message
+TRIES: Final = 1_000  # each try succeeds with probability 1 / number of workers
 
 
 class NatPinger:
-    """Sends what is due, and notes answers five times a second, whoever has pinged.
+    """Sends due NAT keepalive pings and processes their responses five times a second.
 
-    The sockets put them aside unread: messages of their own would cost several times as much.
+    The sockets set the responses aside unparsed; handling each as a message would cost several
+    times as much.
     """
 
     def __init__(self, child: Child, worker: WorkerContext, loop: EventLoop) -> None:
@@ -45,31 +46,32 @@ class NatPinger:
         worker.internal_messages[int(InternalMessage.PONGS)] = self.hear_of
 
     def tick(self, now: float) -> None:
-        """Ping the phones whose moment has come."""
+        """Process collected keepalive responses and send the NAT pings that are due."""
         interval = self.child.config.nat.ping
         if now < self.next_at:
             return
         self.next_at = now + TURN_S
         workers = self.child.tables.places.at_work()
-        aside = interval and self.traffic.tap is None  # who traces sees them as well
+        # while tracing, responses must take the normal path to be seen
+        aside = interval and self.traffic.tap is None
         pongs, self.dispatch.pongs = self.dispatch.pongs, [] if aside else None
         if pongs:
             self.hear(pongs, workers)
         if not interval or not self.worker.registrar.table.count:
             return
         if self.child.index not in workers:
-            return  # it has handed over
+            return  # this worker is draining
         self.use_rules()
         share, call_id = workers.index(self.child.index), self.own_call_id()
         if not call_id:
-            return  # others have its calls already
+            return  # other workers already own its calls
         due = self.pings.due(self.worker.wall_ms, interval, share, len(workers), call_id)
         for datagram, address, listener in due:
             self.worker.layer.send(datagram, address, listener)
         self.worker.counters.add(NAT_PINGS, len(due))
 
     def hear(self, pongs: list[int], workers: list[int]) -> None:
-        """Note answers that have come, and tell the others of those that are not to us."""
+        """Record keepalive responses and pass those for other workers' pings on to them."""
         self.traffic.answered(pongs)
         self.worker.counters.add(RCV_REPLIES, len(pongs))
         others = self.pings.hear(pongs, self.worker.wall_ms)
@@ -80,18 +82,18 @@ class NatPinger:
                     send_internal(self.child, place, InternalMessage.PONGS, told)
 
     def hear_of(self, data: bytes) -> None:
-        """Another worker has got answers to pings of ours, or of a third one."""
+        """Record keepalive responses that another worker received and passed on."""
         self.pings.hear(array("I", data).tolist(), self.worker.wall_ms)
 
     def use_rules(self) -> None:
-        """Go by the configuration that holds now."""
+        """Apply the current configuration to the NAT pings."""
         self.pings.editor.rules = self.worker.registrar.rules
         self.pings.listeners = self.worker.identity.sockets
         config = self.child.config
         self.pings.node = b";node=%d" % config.node.id if config.cluster.anycast else b""
 
     def own_call_id(self) -> bytes:
-        """A Call-ID whose datagrams come to this worker, whoever receives them; b"": none do."""
+        """Return a Call-ID that hashes to this worker, or b"" if it owns none."""
         shards = self.child.tables.shards
         for _ in range(TRIES):
             if self.call_id and shards.owner(hash_call_id(self.call_id)) == self.child.index:

@@ -1,10 +1,10 @@
-"""Help between workers: one that has time reads what another has not woken for yet.
+"""Lets an idle worker read datagrams that the next worker has not woken up for yet.
 
-While little comes in, each datagram wakes a worker, and waits for as long as the kernel takes to
-run that very one: milliseconds, when its processor is busy with something else. So every worker
-also watches the sockets of its neighbour, and of the two the kernel wakes the one that sleeps. When
-much comes in, datagrams gather while a worker is at work, which costs less for each; then nobody
-helps. Nor does anybody with calls: who read a message of one would have to hand it back.
+At low traffic each datagram wakes a worker and waits until the kernel runs that worker, which takes
+milliseconds if its CPU is busy. So every worker also watches the next worker's sockets, and the
+kernel wakes whichever of the two is asleep. At high traffic this is turned off, because datagrams
+then accumulate into cheaper batches. It is also off for call traffic, which would have to be handed
+back to its owner.
 """
 
 from __future__ import annotations
@@ -19,13 +19,13 @@ if TYPE_CHECKING:
     from workers.udp.datagrams import DatagramSocket
     from workers.udp.event_loop import EventLoop
 
-GATHERED: Final = 4  # datagrams a turn from which on they gather
-SINGLE: Final = 2  # and below which they come one by one
+GATHERED: Final = 4  # datagrams per iteration above which helping stops
+SINGLE: Final = 2  # datagrams per iteration at or below which helping starts
 ALONE: Final = tuple(RECEIVED_METHOD + METHODS.index(each) for each in ("OPTIONS", "REGISTER"))
 
 
 class Neighbours:
-    """The sockets of the next worker, watched by epoll or not."""
+    """Adds the next worker's sockets to this worker's epoll set while traffic is low."""
 
     def __init__(
         self, sockets: list[DatagramSocket], loop: EventLoop, poller: select.epoll
@@ -36,7 +36,10 @@ class Neighbours:
         self.taken = self.turns = self.alone = 0
 
     def attend(self, serves: bool) -> None:
-        """Called at each heartbeat, and at once when this worker has ceased to read sockets."""
+        """Start or stop watching the next worker's sockets, based on recent traffic.
+
+        Called on each heartbeat, and immediately when this worker stops reading sockets.
+        """
         counters = self.loop.counters
         turns, taken = counters.get(TURNS), counters.get(RECEIVED_DATAGRAMS)
         alone = sum(counters.get(each) for each in ALONE)
@@ -60,8 +63,9 @@ class Neighbours:
 
 
 def helps(helped: bool, turns: int, taken: int, alone: int) -> bool:
-    """Whether to watch the neighbour's sockets, after so many turns took in so many datagrams.
+    """Return True if the next worker's sockets should be watched.
 
-    Of these any worker may answer those that stand `alone`.
+    `turns` iterations received `taken` datagrams, of which `alone` were REGISTER or OPTIONS
+    requests that any worker can handle.
     """
     return taken <= (GATHERED if helped else SINGLE) * turns and taken <= 2 * alone

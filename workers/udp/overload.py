@@ -1,4 +1,4 @@
-"""Overload control in a worker: its rules as configured, and what the log says of it."""
+"""Overload control in a worker: building its rules and logging overload periods."""
 
 from __future__ import annotations
 
@@ -11,11 +11,11 @@ from proxy.shm.process_table import Counters
 from workers.runtime.logs import Log
 from workers.settings.sections import Config
 
-CALM_S: Final = 5  # without pressure, after which it is over
+CALM_S: Final = 5  # seconds without load shedding after which the overload is over
 
 
 def overload_rules(config: Config) -> OverloadRules:
-    """The settings of [overload]."""
+    """Build the overload control rules from the `[overload]` settings."""
     settings = config.overload
     return OverloadRules(
         settings.target_ms / 1_000,
@@ -26,22 +26,22 @@ def overload_rules(config: Config) -> OverloadRules:
 
 
 def salt() -> int:
-    """What makes this process's choice of requests another one than that of all others."""
+    """Return a random salt, so that each process sheds a different subset of requests."""
     return int.from_bytes(os.urandom(4), "little")
 
 
 class OverloadWatch:
-    """Says when a worker begins to turn work away, and when it is over; told of each second."""
+    """Logs when a worker starts and stops rejecting requests because of overload."""
 
     def __init__(self, shedder: Shedder, counters: Counters, log: Log) -> None:
         self._shedder = shedder
         self._counters = counters
         self._log = log
-        self._seconds = 0  # that it has lasted
-        self._calm = 0  # of them the last ones
+        self._seconds = 0  # duration of the current overload
+        self._calm = 0  # trailing seconds without load shedding
 
     def look(self) -> None:
-        """Another second has passed."""
+        """Check the shedding rate and log the start or end of an overload; call once a second."""
         pressure = self._shedder.pressure
         if not self._seconds:
             if pressure > 0:

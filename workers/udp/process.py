@@ -1,7 +1,7 @@
-"""A UDP worker: one loop around the proxy core, and all that it is made of.
+"""The UDP worker: assembles the proxy core and its components and runs the main loop.
 
-event_loop.py says what the loop does in one turn. Nothing in here waits for anything but datagrams,
-inbox, timers and the resolver.
+event_loop.py describes one iteration. The worker only ever waits for datagrams, its inbox, timers
+and the resolver.
 """
 
 from __future__ import annotations
@@ -67,17 +67,17 @@ from workers.udp.tallies import Tallies
 from workers.udp.tracing import TraceFollower
 
 LAST_TURNS = 1_000
-CALM_SECONDS = 1.0  # without a message, before it sleeps for longer
-REST_SECONDS = 0.5  # then; a second without a sign of life is a frozen server (health.py)
-LEARN_SECONDS = 20.0  # within the time that the supervisor gives a child to come up
-TAKE_OVER_SECONDS = 1.0  # the same for who takes a dead one's place, whose calls wait
-GLANCE_SECONDS = 0.005  # between two looks at name servers and engines, for who never sleeps
+CALM_SECONDS = 1.0  # idle time after which the worker sleeps longer
+REST_SECONDS = 0.5  # that longer sleep; one second without a heartbeat counts as frozen (health.py)
+LEARN_SECONDS = 20.0  # database wait at start-up; less than the supervisor's boot deadline
+TAKE_OVER_SECONDS = 1.0  # the same wait for a restarted worker, whose calls are waiting
+GLANCE_SECONDS = 0.005  # poll interval for DNS and media relay sockets under constant load
 LOOK_MS = 5
-MOST_WAITING = 1_000  # datagrams that other workers have handed over meanwhile
+MOST_WAITING = 1_000  # datagrams from other workers buffered during start-up
 
 
 class UdpWorker:
-    """The sockets, the inbox, the timers and the core of one worker."""
+    """One UDP worker: its sockets, inbox, timers, proxy core and main loop."""
 
     def __init__(self, child: Child) -> None:
         self.child = child
@@ -140,12 +140,12 @@ class UdpWorker:
         child.prepare = self.prepare
 
     def follow_gateways(self) -> None:
-        """Know which gateways there are, and which of them are up."""
+        """Set up the once-per-second update of the gateways and their state."""
         self.gateways = GatewayFollower(self.child, self.worker, self.engines)
         self.loop.each_second.append(self.gateways.look)
 
     def control_overload(self) -> None:
-        """Turn new work away when there is too much of it."""
+        """Set up overload control: load shedding, its logging and the socket filter."""
         child, loop, shedder = self.child, self.loop, self.worker.shedder
         shedder.salt = salt()
         loop.each_second.append(OverloadWatch(shedder, loop.counters, child.log).look)
@@ -153,7 +153,7 @@ class UdpWorker:
         loop.waits.append(early.follow)
 
     def reach_engines(self) -> None:
-        """What has media engines carry the media of calls."""
+        """Set up the media relay sockets and updater; requires dialog tracking."""
         self.engine_sockets = EngineSockets(self.watch)
         self.engines: EngineFollower | None = None
         if CallTracker in self.worker.features:
@@ -161,7 +161,7 @@ class UdpWorker:
             self.loop.each_second.append(self.engines.look)
 
     def reach_phones(self) -> None:
-        """What keeps phones reachable: pings through NATs, and connections if there are any."""
+        """Set up NAT keepalives, home nodes, push notifications and stream transports."""
         self.loop.waits.append(NatPinger(self.child, self.worker, self.loop).tick)
         self.worker.features[Homes] = homes_of(self.child, self.worker.signer)
         self.kept = self.worker.features[KeptRequests] = KeptRequests(
@@ -180,7 +180,7 @@ class UdpWorker:
             self.worker.internal_messages[int(InternalMessage.UNSENT)] = unsent
 
     def use_storage(self) -> None:
-        """What asks the database, or waits for it, if the configuration wants that."""
+        """Set up the storage client and the configured features that depend on the database."""
         child, worker, loop = self.child, self.worker, self.loop
         self.questions = StorageClient(child, worker, os.getpid() << 16)
         worker.features[SqlQueries] = SqlQueries(self.questions.ask, worker.counters)
@@ -195,9 +195,9 @@ class UdpWorker:
             loop.waits.append(delayed_answers.expire)
 
     def prepare(self, child: Child) -> Commit:
-        """Make everything that another revision changes; the Commit puts it in its place.
+        """Prepare a new configuration revision; return the function that applies it.
 
-        Whatever is under way goes on by what it began with, and its policy with it.
+        Requests in progress continue with the settings and the policy they started with.
         """
         revision = Revision(child, run_script(child.script, child.config.routing.script))
 
@@ -211,31 +211,33 @@ class UdpWorker:
         return commit
 
     def use(self, revision: Revision) -> None:
-        """Serve by these settings and this policy from now on."""
+        """Switch the worker to a revision's settings and policy."""
         self.script = revision.script
         self.works.use(self.script.works)
         revision.hold(self.worker, self.loop)
         self.use_policy()
 
     def use_policy(self) -> None:
-        """Decide by the script, within the worker's orders."""
+        """Install the policy in the core, wrapped to reject new requests if the worker is
+        stopping.
+        """
         self.loop.core.policy = self.lifecycle.refuses(self.script.on_request)
         self.loop.core.renames = self.script.renames
 
     def run_works(self) -> None:
-        """Begin what the policy wants to be run by now; not while others take over."""
+        """Start the policy's due periodic tasks, unless the worker is draining."""
         if self.lifecycle.order is WorkerCommand.SERVE:
             self.works.look()
 
     def let_scripts_go(self) -> None:
-        """Free the policies that were replaced and that no call runs by any more."""
+        """Free replaced policies that no request is using any more."""
         if self.old_scripts:
             self.old_scripts = [each for each in self.old_scripts if not each.let_go()]
 
     def serve(self) -> int:
-        """Turn after turn until told to leave; 0."""
+        """Run the main loop until told to exit; return the exit code 0."""
         child, loop, lifecycle = self.child, self.loop, self.lifecycle
-        # Edge by edge: what others have added to it need not be read.
+        # Edge-triggered, so the eventfd's counter never needs to be read.
         self.poller.register(loop.wake_fd, select.EPOLLIN | select.EPOLLET)
         for fd in (child.stop_fd, child.parent_fd):
             self.poller.register(fd, select.EPOLLIN)
@@ -259,7 +261,7 @@ class UdpWorker:
                 loop.longest = self.rest_s()
             ready = [] if more else loop.rest(self.poller.poll)
             if self.worker.now >= glance_at and not ready and (more or not loop.inbox.empty):
-                # Under overload a queue stands for good, and nobody would ever ask epoll.
+                # Under overload the queues never empty, so epoll would never be polled.
                 glance_at = self.worker.now + GLANCE_SECONDS
                 ready = self.poller.poll(0)
             for fd, events in ready:
@@ -272,7 +274,7 @@ class UdpWorker:
                     self.hear(fd, events)
 
     def rest_s(self) -> float:
-        """How long it may sleep when nothing comes: longer while nobody waits for its clock."""
+        """Return the maximum idle sleep in seconds; it is longer when no timeouts are pending."""
         worker, config = self.worker, self.child.config
         table, delayed = worker.registrar.table, worker.features.get(DelayedAnswers)
         is_busy = (
@@ -290,13 +292,13 @@ class UdpWorker:
         return min(REST_SECONDS, config.workers.slow_seconds / 4)
 
     def hear(self, fd: int, events: int) -> None:
-        """A name server or a media engine has something for us."""
+        """Handle an epoll event on a DNS or media relay socket."""
         self.worker.set_time(time.monotonic(), time.time_ns() // 1_000_000)
         media = self.worker.features.get(Anchoring)
         if media is not None and fd in self.engine_sockets.by_descriptor:
             self.engine_sockets.receive(fd, media, self.loop.core)
         else:
-            # An error, such as "nobody there", is taken by reading.
+            # Socket errors, such as ECONNREFUSED, are consumed by reading.
             readable, writable = bool(events & ~select.EPOLLOUT), bool(events & select.EPOLLOUT)
             try:
                 self.resolver.process(fd, readable, writable)
@@ -304,7 +306,7 @@ class UdpWorker:
                 self.loop.core.survive(error)
 
     def learn(self) -> None:
-        """Before it is up: let what the database says come in. What is sent to us has to wait."""
+        """Wait at start-up for the database lists and gateways, deferring SIP messages."""
         longest = TAKE_OVER_SECONDS if self.child.beaten_at else LEARN_SECONDS
         until = time.monotonic() + longest
         waiting: list[tuple[int, bytes, int, bytes]] = []
@@ -312,7 +314,7 @@ class UdpWorker:
         while not all(source.is_complete for source in sources):
             waiting += self.loop.listen()
             for source in sources:
-                source.refresh()  # at once, not a second later
+                source.refresh()  # now, rather than at the next once-per-second check
             if len(waiting) > MOST_WAITING:
                 self.loop.counters.add(INBOX_FULL, len(waiting) - MOST_WAITING)
                 del waiting[MOST_WAITING:]
@@ -323,11 +325,11 @@ class UdpWorker:
             if time.monotonic() > until:
                 self.child.log.warning("serving without all that the database has")
                 break
-        self.gateways.refresh()  # what was published between the last look and the answer
+        self.gateways.refresh()  # in case something was published since the last check
         self.loop.core.receive_batch(waiting)
 
     def leave(self) -> int:
-        """See to what has come by now, and end."""
+        """Process the remaining queued messages and return the exit code 0."""
         for _ in range(LAST_TURNS):
             if not self.loop.take() and self.loop.inbox.empty:
                 break
@@ -335,18 +337,18 @@ class UdpWorker:
         return 0
 
     def watch_memory(self) -> None:
-        """Give memory back after a flood."""
+        """Return memory to the system after a traffic flood."""
         self.trimmer.watch(self.layer.taken)
 
     def follow_calls(self) -> None:
-        """What has to be seen to again and again while calls are tracked."""
+        """Register the periodic tasks of dialog tracking, if it is enabled."""
         tracker = self.worker.dialogs
         if tracker is not None:
             self.loop.waits.append(tracker.store.pay)
             self.loop.each_second.append(partial(self.state_log.attend, tracker))
 
     def watch(self, fd: int, readable: bool, writable: bool) -> None:
-        """The resolver, or who speaks to engines, opened, changed or closes a socket."""
+        """Add, modify or remove a DNS or media relay socket in the epoll set."""
         mask = (select.EPOLLIN if readable else 0) | (select.EPOLLOUT if writable else 0)
         if not mask:
             self.watched_fds.discard(fd)
@@ -360,10 +362,10 @@ class UdpWorker:
 
 
 def first_script(child: Child) -> Script:
-    """The policy to begin with. ConfigError for one that forgets an `await`."""
+    """Load the initial policy; raise `ConfigError` if it is missing an `await`."""
     file = child.config.routing.script
     script = run_script(child.script, file)
-    if child.first and not child.beaten_at:  # no time for it when a worker is replaced
+    if child.first and not child.beaten_at:  # skip the slow check when a worker is restarted
         from workers.settings.script_lint import refuse_forgotten
 
         refuse_forgotten(child.script, script, file)
@@ -371,7 +373,7 @@ def first_script(child: Child) -> Script:
 
 
 def timed_work_of(child: Child, worker: WorkerContext) -> TimedWork:
-    """What runs the policy's work by the clock."""
+    """Create the scheduler for the policy's periodic tasks."""
     slots, page = child.tables.slots, child.tables.cluster
 
     def acts(tag: str) -> bool:
@@ -382,25 +384,25 @@ def timed_work_of(child: Child, worker: WorkerContext) -> TimedWork:
 
 
 def datagram_sockets(listeners: list[list[int]]) -> list[DatagramSocket]:
-    """Sockets over the descriptors of each listener."""
+    """Wrap each listener's descriptors in `DatagramSocket` objects."""
     return [DatagramSocket(fd, number) for number, fds in enumerate(listeners) for fd in fds]
 
 
 def dispatch_of(child: Child, counters: Counters) -> Dispatch:
-    """The ways to the workers that own other calls."""
+    """Create the dispatcher that passes datagrams to the workers that own their calls."""
     shards, inboxes = child.tables.shards, child.tables.inboxes
     return Dispatch(child.index, shards, inboxes, child.inbox_eventfds, counters)
 
 
 def location_of(child: Child) -> LocationTable:
-    """The table of phones; with sql-only a private one, for what has been fetched."""
+    """Return the location table: the shared one, or a private cache in sql-only mode."""
     if child.config.storage.mode == SQL_ONLY:
         return private_location(child.config, f"worker-{child.index + 1}")
     return child.tables.location
 
 
 def homes_of(child: Child, signer: Signer) -> Homes | None:
-    """None: every node reaches every phone."""
+    """Build the home node mapping, or return None if every node can reach every contact."""
     own, others = b"", {}
     for cluster in child.config.cluster.clusters:
         for address, nodes in cluster.homes.items():
@@ -412,7 +414,7 @@ def homes_of(child: Child, signer: Signer) -> Homes | None:
 
 
 def predecessors_of(child: Child) -> list[Predecessor]:
-    """The workers that may have handed over calls before this one began, and the ways to them."""
+    """Return the older workers that may still be draining calls."""
     inboxes, kept = child.tables.inboxes, child.tables.kept
     return [
         Predecessor(place, calls, inbox, listeners)
@@ -422,14 +424,14 @@ def predecessors_of(child: Child) -> list[Predecessor]:
 
 
 def retry_after(child: Child) -> bytes:
-    """What is said to a phone that the database keeps waiting."""
+    """Return the Retry-After header for requests rejected while waiting for the database."""
     return b"Retry-After: %d\r\n" % max(1, child.config.registrar.retry_after)
 
 
 def remote_of(
     child: Child, worker: WorkerContext, questions: StorageClient
 ) -> SqlOnlyClient | None:
-    """Who asks the database instead of the table, when the mode asks for it."""
+    """Set up the database client for sql-only mode; return None in other modes."""
     if child.config.storage.mode != SQL_ONLY:
         return None
     remote = SqlOnlyClient(worker, questions.ask, retry_after(child))
@@ -438,7 +440,7 @@ def remote_of(
 
 
 def parking_of(child: Child, worker: WorkerContext) -> DelayedAnswers | None:
-    """Where answers wait for the database, when the mode asks for it."""
+    """Set up the queue of responses that wait for a database write; None if none need to."""
     settings = child.config.storage
     if settings.mode not in PROMPT:
         return None
@@ -458,7 +460,7 @@ def parking_of(child: Child, worker: WorkerContext) -> DelayedAnswers | None:
 
 
 def lookups_of(child: Child, mailbox: Mailbox, worker: WorkerContext) -> Lookups:
-    """The way to the process that asks web servers, and back."""
+    """Create the client for HTTP lookups through the lookups process."""
     first = os.getpid() << 32
     lookups = Lookups(child.index, first, mailbox.put, worker.pendings, worker.counters)
     worker.internal_messages[int(InternalMessage.HTTP_ANSWER)] = lookups.answered
@@ -466,7 +468,7 @@ def lookups_of(child: Child, mailbox: Mailbox, worker: WorkerContext) -> Lookups
 
 
 def resolver_of(child: Child, watch: SocketWatcher) -> Resolver:
-    """The resolver as configured; it asks for addresses that some listener can send to."""
+    """Create the DNS resolver for the address families and transports of the listeners."""
     settings = child.config.resolver
     streams = () if child.streams is None else child.streams.addresses
     return Resolver(
@@ -479,11 +481,11 @@ def resolver_of(child: Child, watch: SocketWatcher) -> Resolver:
 
 
 def run(child: Child) -> int:
-    """The entry point of a UDP worker."""
+    """Run a UDP worker process and return its exit code."""
     memory.bound(child.config.workers.memory_mb)
     worker = UdpWorker(child)
     gc.freeze()
-    gc.disable()  # the core's objects hang together only while a transaction lives
+    gc.disable()  # the core's objects form reference cycles only while a transaction exists
     priority.use_batch_scheduling()
     await_storage(child)
     return worker.serve()

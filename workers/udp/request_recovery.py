@@ -1,4 +1,4 @@
-"""What a worker goes on with for one that has died, here or at another node."""
+"""Resumes the stored requests of a crashed worker or a failed node."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ SWEEP_S: Final = 10.0
 
 
 class Inheritance:
-    """Takes up requests that wait for phones, and whose worker or node is dead."""
+    """Resumes stored requests, still waiting for a phone, whose worker or node has died."""
 
     def __init__(self, child: Child, core: ProxyCore, kept: KeptRequests) -> None:
         self.child = child
@@ -37,7 +37,9 @@ class Inheritance:
             core.worker.features[CallTracker].joints.resume = partial(resume, core)
 
     def tick(self) -> None:
-        """Once a second: see whether this node acts for more than before."""
+        """Resume requests after a sharing tag change and purge expired ones; called once a
+        second.
+        """
         if not self.kept.table.count:
             return
         if self.cluster is not None and self.cluster.tag_changes() != self.tags:
@@ -48,7 +50,7 @@ class Inheritance:
             self.kept.sweep(self._horizon())
 
     def take(self) -> None:
-        """Go on with what nobody else has."""
+        """Reprocess the orphaned stored requests whose Call-ID this worker owns."""
         child, worker = self.child, self.core.worker
         worker.set_time(time.monotonic(), time.time_ns() // 1_000_000)
         left = [
@@ -59,7 +61,7 @@ class Inheritance:
         if CallTracker in worker.features:
             for row in left:
                 worker.features[CallTracker].take_over(parse(row.data))
-        # without a time: they have not been received once more
+        # no timestamp, because they were not received again
         self.core.receive_batch([(row.listener, row.sockaddr, 0, row.data) for row in left])
 
     def _is_left(self, row: Row) -> bool:
@@ -76,7 +78,7 @@ class Inheritance:
 
 
 def lives(process: int) -> bool:
-    """Whether a process is there."""
+    """Return True if a process with this PID exists."""
     try:
         os.kill(process, 0)
     except ProcessLookupError:

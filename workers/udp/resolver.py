@@ -1,8 +1,7 @@
-"""DNS for a worker that may not wait: RFC 3263 searches over c-ares, driven by the worker's epoll.
+"""Non-blocking DNS for a worker: RFC 3263 lookups over c-ares, driven by its epoll loop.
 
-Nothing here blocks, and every callback runs in the caller. c-ares says which sockets it wants
-watched (`fds` or `on_socket`); the worker calls `process` when one is ready and `expire` when
-`timeout` is over.
+All callbacks run in the calling thread. c-ares reports which sockets to watch (`fds` or
+`on_socket`); the worker calls `process` when one is ready, and `expire` periodically.
 """
 
 from __future__ import annotations
@@ -43,10 +42,10 @@ from proxy.limits.measures import SLOW_US
 from workers.settings.hosts_file import HOSTS_FILE, read_hosts
 
 DNS_PORT = 53
-UNKNOWN_TTL = 60  # c-ares does not tell the TTL of every kind of record
+UNKNOWN_TTL = 60  # c-ares does not report a TTL for every record type
 NO_SOCKET = -1
-SEARCHED = 16  # domains in which a short name is looked for
-LOOK_SECONDS = 1.0  # between two looks at a file
+SEARCHED = 16  # maximum search domains tried for a short name
+LOOK_SECONDS = 1.0  # interval between checks for file changes
 SLOW_S = SLOW_US / 1_000_000
 _TYPES = {
     "A": pycares.QUERY_TYPE_A,
@@ -61,7 +60,7 @@ SocketWatcher = Callable[[int, bool, bool], object]
 
 
 class _Running:
-    """One search under way, whoever waits for it, and the answers its next step needs."""
+    """State of one RFC 3263 lookup in progress: its callbacks and pending DNS answers."""
 
     __slots__ = ("answers", "callbacks", "deadline", "hop", "missing", "search")
 
@@ -75,7 +74,7 @@ class _Running:
 
 
 class WatchedFile:
-    """A file of the system that somebody may change at any time."""
+    """Detects changes to a system file such as /etc/hosts by polling its metadata."""
 
     def __init__(self, path: str) -> None:
         self.path = path
@@ -83,7 +82,7 @@ class WatchedFile:
         self._look_at = 0.0
 
     def has_changed(self, now: float) -> bool:
-        """Whether it is another one than at the last look; while it is missing it is not."""
+        """Return True if the file changed since the last check; a missing file is unchanged."""
         if now < self._look_at:
             return False
         self._look_at = now + LOOK_SECONDS
@@ -102,7 +101,7 @@ class WatchedFile:
 
 
 class Resolver:
-    """Searches for next hops; every callback is called exactly once, with what was found."""
+    """Resolves next hops by RFC 3263; each callback is called exactly once with the result."""
 
     def __init__(
         self,
@@ -152,15 +151,17 @@ class Resolver:
 
     @property
     def outstanding(self) -> int:
-        """Questions asked and not yet answered."""
+        """The number of DNS queries that are awaiting a response."""
         return len(self.waiting)
 
     def fds(self) -> dict[int, tuple[bool, bool]]:
-        """The sockets to watch: descriptor -> (for reading, for writing)."""
+        """Return the sockets to watch, as descriptor -> (readable, writable)."""
         return dict(self._fds)
 
     def resolve(self, host: bytes, port: int, transport: bytes, callback: Callback) -> None:
-        """Search for a next hop; known answers call back before this returns."""
+        """Resolve a next hop; if the result is already known, `callback` runs before this
+        returns.
+        """
         hop = NextHop(host.lower(), port, transport)
         address = known_hop(hop)
         if address is not None:
@@ -175,7 +176,9 @@ class Resolver:
         self._find_first([NextHop(name, port, transport) for name in self._names(host)], callback)
 
     def _names(self, host: bytes) -> list[bytes]:
-        """What a name may stand for: a short one is in one of the domains of resolv.conf(5)."""
+        """Return the names to try for a host, expanding short names by resolv.conf(5)'s search
+        list.
+        """
         if self._search_file.has_changed(self._clock()):
             self._search = read_search(self._search_file.path)
         name = host.lower()
@@ -186,7 +189,7 @@ class Resolver:
         return [name, *longer] if dots else [*longer, name]
 
     def _find_first(self, hops: list[NextHop], callback: Callback) -> None:
-        """Search for the first of these that there is."""
+        """Resolve `hops` in order and call back with the first one whose name exists."""
 
         def found(located: Located) -> None:
             if located.failure == NO_SUCH_HOST:
@@ -213,13 +216,13 @@ class Resolver:
         self._deliver()
 
     def process(self, fd: int, readable: bool, writable: bool) -> None:
-        """Let c-ares read or write one of its sockets."""
+        """Process a ready c-ares socket and deliver any completed lookups."""
         if self._channel is not None and fd in self._fds:
             self._channel.process_fd(fd if readable else NO_SOCKET, fd if writable else NO_SOCKET)
             self._deliver()
 
     def expire(self) -> None:
-        """Now and then: let c-ares repeat or give up questions; end searches that took too long."""
+        """Run c-ares's retries and timeouts, and fail lookups that are past their deadline."""
         if self._channel is not None:
             self._channel.process_fd(NO_SOCKET, NO_SOCKET)
             self._deliver()
@@ -230,10 +233,10 @@ class Resolver:
             self._finish(running, Located((), SILENT))
 
     def close(self) -> None:
-        """End every search as failed and let the sockets go.
+        """Fail all running lookups and close the sockets.
 
-        Always call it before dropping a resolver: pycares destroys a channel in a thread of its
-        own, which must find no socket left to tell our then freed callback about.
+        Always call this before dropping a resolver: pycares destroys a channel in its own thread,
+        which would otherwise report the remaining sockets to a freed callback.
         """
         self._closed = True
         for running in list(self.running.values()):
@@ -246,7 +249,9 @@ class Resolver:
     def _step(
         self, running: _Running, answers: tuple[DnsAnswer, ...] | None, may_ask: bool = True
     ) -> None:
-        """Run the search until it waits for an answer or is over; what is remembered is free."""
+        """Advance a lookup until it needs a DNS response or finishes, using the cache if
+        possible.
+        """
         while True:
             try:
                 queries = next(running.search) if answers is None else running.search.send(answers)
@@ -283,17 +288,17 @@ class Resolver:
         self.queries += 1
         now = self._asked_at[query] = self._clock()
         has_others = not self._servers and self._servers_file.has_changed(now)
-        # c-ares remembers for an hour what there is not, and takes no other time.
+        # c-ares caches negative results for a fixed hour, so reopen the channel to clear them.
         if has_others or now - self._opened_at >= self._cache.negative_ttl:
             self._close_channel()
-            for each in self.waiting:  # the query is one of these
+            for each in self.waiting:  # includes this query
                 self._put(each)
         else:
             self._put(query)
 
     def _put(self, query: Query) -> None:
         def arrived(result: Any, error: int | None) -> None:
-            # Called from inside c-ares, which must not be entered again: only note it.
+            # Called from inside c-ares, which is not reentrant, so only queue the result.
             self._arrived.append((query, result, error))
 
         if self._channel is None:
@@ -302,13 +307,13 @@ class Resolver:
         self._channel.query(query.name.decode("ascii"), _TYPES[query.kind], arrived)
 
     def _close_channel(self) -> None:
-        """Let the sockets go; questions that are open stay without an answer."""
+        """Close the c-ares channel and its sockets, leaving open queries without a result."""
         channel, self._channel = self._channel, None
         if channel is None:
             return
         heard = list(self._arrived)
         channel.cancel()
-        self._arrived = deque(heard)  # without those that were cancelled
+        self._arrived = deque(heard)  # drop the results of the cancelled queries
         for fd in list(self._fds):
             self._socket_changed(fd, False, False)
         channel.close()
@@ -333,7 +338,7 @@ class Resolver:
             self._on_socket(fd, bool(readable), bool(writable))
 
     def _deliver(self) -> None:
-        """Hand answers that c-ares reported to the searches that wait for them."""
+        """Pass the results reported by c-ares to the lookups that are waiting for them."""
         while self._arrived:
             query, result, error = self._arrived.popleft()
             answer = make_answer(query.kind, result, error)
@@ -343,7 +348,7 @@ class Resolver:
             self._cache.put(query, answer, now)
             for running, index in self.waiting.pop(query, ()):
                 if self.running.get(running.hop) is not running:
-                    continue  # it ran out of time
+                    continue  # this lookup has timed out
                 running.answers[index] = answer
                 running.missing -= 1
                 if running.missing == 0:
@@ -356,14 +361,14 @@ class Resolver:
 
 
 class SearchList(NamedTuple):
-    """How short names are completed; names with so many dots are none."""
+    """The resolv.conf search domains, and the `ndots` threshold for names that skip them."""
 
     domains: tuple[bytes, ...] = ()
     dots: int = 1
 
 
 def read_search(path: str) -> SearchList:
-    """The search list of a resolv.conf(5); an unreadable file has none."""
+    """Read the search list from a resolv.conf(5) file; it is empty if the file is unreadable."""
     domains: tuple[bytes, ...] = ()
     dots = 1
     try:
@@ -372,7 +377,7 @@ def read_search(path: str) -> SearchList:
         return SearchList()
     for line in lines:
         word, *values = line.split() or [b""]
-        if word in (b"search", b"domain"):  # the last one holds
+        if word in (b"search", b"domain"):  # the last line wins
             names = [value.lower().strip(b".") for value in values[:SEARCHED]]
             domains = tuple(name for name in names if is_name(name))
         elif word == b"options":
@@ -382,7 +387,7 @@ def read_search(path: str) -> SearchList:
 
 
 def make_answer(kind: str, result: Any, error: int | None) -> DnsAnswer:
-    """What c-ares reported, in our terms."""
+    """Convert a c-ares result or error into a `DnsAnswer`."""
     if error is not None or not result:
         return DnsAnswer(failed=error is not None and error not in _NO_RECORDS)
     ttl = min(record.ttl if record.ttl >= 0 else UNKNOWN_TTL for record in result)
@@ -415,7 +420,10 @@ def _name(text: str | bytes) -> bytes:
 
 
 def parse_nameservers(nameservers: Iterable[str]) -> tuple[list[str], int]:
-    """Addresses and their common port; ConfigError when one is none or the ports differ."""
+    """Parse name server addresses and their common port.
+
+    Raises `ConfigError` if an address is invalid or the ports differ.
+    """
     servers: list[str] = []
     ports: set[int] = set()
     mistakes: list[str] = []
@@ -435,7 +443,7 @@ def parse_nameservers(nameservers: Iterable[str]) -> tuple[list[str], int]:
 
 
 def _split_port(text: str) -> tuple[str, int]:
-    """Host and port, 0 for a port that is none; a bare IPv6 address has many colons."""
+    """Split text into host and port, which is 0 if invalid; a bare IPv6 address has no port."""
     host, colon, port = text.rpartition(":")
     if not colon or (":" in host and not host.endswith("]")):
         return text, DNS_PORT

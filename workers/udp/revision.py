@@ -1,4 +1,4 @@
-"""All that another configuration changes in a worker: made ready first, then put in its place."""
+"""The worker objects that depend on the configuration: built first, then swapped in."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 
 
 class Revision:
-    """The settings that `child` has, and its policy."""
+    """A worker's policy and the objects built from one configuration revision."""
 
     def __init__(self, child: Child, script: Script) -> None:
         self.child = child
@@ -42,7 +42,7 @@ class Revision:
         self.guard = flood_guard_of(child, self.bans)
 
     def hold(self, worker: WorkerContext, loop: EventLoop) -> None:
-        """Put it all in its place. Only what has to wait for something is left to the worker."""
+        """Install this revision's settings and policy hooks in a worker and its event loop."""
         child, config = self.child, self.child.config
         worker.identity, worker.registrar.rules = self.identity, self.rules
         worker.features[Ratelimit] = self.pipes
@@ -66,7 +66,7 @@ class Revision:
 
 
 def flood_guard_of(child: Child, bans: Bans | None) -> FloodGuard | None:
-    """The flood guard, where [flood] has one."""
+    """Create the flood guard, or return None if `[flood]` does not enable it."""
     sources = child.tables.sources
     if sources is None or bans is None:
         return None
@@ -89,7 +89,7 @@ def peer_hosts(child: Child) -> set[bytes]:
 
 
 def identity_of(child: Child) -> Identity:
-    """The addresses of this generation and of streams, and which of them lead to whom."""
+    """Build the server's `Identity` from its listeners, advertised addresses and domains."""
     streams = () if child.streams is None else child.streams.addresses
     ways = routes_of(child.listeners, streams)
     shown, hosts = advertised_of(child), hosts_of(child)

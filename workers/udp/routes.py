@@ -1,7 +1,7 @@
-"""By which of our listeners an address is reached: the kernel says which way it would send.
+"""Multihoming: chooses the listener for a destination from the kernel's routing table.
 
-A server with two networks has a listener on each. What it sends has to leave by the one from which
-the receiver can be reached, and has to name that one in Via, Contact and Record-Route.
+A server on two networks has a listener on each. A message must leave through the listener that can
+reach its destination, and name that listener in Via, Contact and Record-Route.
 """
 
 from __future__ import annotations
@@ -33,25 +33,25 @@ _HEADER: Final = struct.Struct("=IHHII")
 _OF_ROUTE: Final = struct.Struct("=BBBBBBBBI")
 BUFFER: Final = 4_096
 
-REMEMBERED_S: Final = 10.0  # routes change seldom, and nobody is told
+REMEMBERED_S: Final = 10.0  # cache lifetime; routes rarely change, and changes are not monitored
 DESTINATIONS: Final = 10_000
 
 IpAddress = ipaddress.IPv4Address | ipaddress.IPv6Address
 
 
 class KernelRoute(NamedTuple):
-    """How the kernel would send: the interface, 0 for none, and the address to send from."""
+    """A kernel route: the outgoing interface index (0 if none) and the source address."""
 
     interface: int = 0
     source: IpAddress | None = None
 
 
 class ListenerRoutes:
-    """Which listeners lead to an address, as bits; 0 where that cannot be told.
+    """Maps a destination to a bitmask of the listeners that can reach it; 0 if unknown.
 
-    A listener leads there if its address is on the interface that the kernel would take, and not in
-    another network than the address that it would send from: also a virtual IP, which the kernel
-    itself would not choose.
+    A listener qualifies if its address is on the route's interface and not in a different network
+    from the route's source address. This includes a virtual IP, which the kernel itself would not
+    choose.
     """
 
     def __init__(
@@ -70,7 +70,7 @@ class ListenerRoutes:
         self._until = 0.0
 
     def __call__(self, address: Address) -> int:
-        """The bits."""
+        """Return the bitmask of the listeners that can reach `address`, with caching."""
         now = self._clock()
         if now >= self._until or len(self._known) >= DESTINATIONS:
             self._own = self._own_addresses()
@@ -93,7 +93,7 @@ class ListenerRoutes:
 
 
 def _are_apart(own: AddressTable, one: IpAddress, other: IpAddress) -> bool:
-    """Whether two addresses of ours are in two networks; one that was given alone is in none."""
+    """Return True if two local addresses are in different networks; False for a /32 or /128."""
     first, second = own.network_of(one), own.network_of(other)
     if first is None or second is None or 1 in (first.num_addresses, second.num_addresses):
         return False
@@ -101,7 +101,7 @@ def _are_apart(own: AddressTable, one: IpAddress, other: IpAddress) -> bool:
 
 
 def way_to(host: bytes) -> KernelRoute:
-    """How the kernel reaches a host."""
+    """Query the kernel's route to a host; return an empty `KernelRoute` on failure."""
     ip = _ip(host)
     family = socket.AF_INET if ip.version == 4 else socket.AF_INET6
     body = _OF_ROUTE.pack(family, ip.max_prefixlen, 0, 0, 0, 0, 0, 0, 0)
@@ -110,14 +110,14 @@ def way_to(host: bytes) -> KernelRoute:
     kind = socket.SOCK_RAW | socket.SOCK_NONBLOCK | socket.SOCK_CLOEXEC
     try:
         with socket.socket(socket.AF_NETLINK, kind, NETLINK_ROUTE) as kernel:
-            kernel.send(head + body)  # it has answered when this returns
+            kernel.send(head + body)  # the response is ready when send() returns
             return way_in(kernel.recv(BUFFER))
     except OSError:
         return KernelRoute()
 
 
 def own_addresses() -> AddressTable:
-    """The addresses of this machine; none where the kernel does not say."""
+    """Return this machine's addresses, or an empty table if netlink is unavailable."""
     try:
         watch = AddressWatch()
     except OSError:
@@ -128,7 +128,7 @@ def own_addresses() -> AddressTable:
 
 
 def way_in(answer: bytes) -> KernelRoute:
-    """The way in an answer about a route; none in an error."""
+    """Parse a netlink route response; return an empty `KernelRoute` for an error."""
     if len(answer) < _HEADER.size + _OF_ROUTE.size:
         return KernelRoute()
     length, kind, _, _, _ = _HEADER.unpack_from(answer)
@@ -145,7 +145,7 @@ def way_in(answer: bytes) -> KernelRoute:
 def routes_of(
     listeners: Sequence[Address], streams: Sequence[Address] = ()
 ) -> ListenerRoutes | None:
-    """What is needed where several listeners could send to one address; None elsewhere."""
+    """Create `ListenerRoutes` if an address family has several listener IPs, else return None."""
     ours = dict([*enumerate(listeners), *enumerate(streams, STREAM_LISTENERS)])
     v4 = {listener.host for listener in ours.values() if not listener.is_v6}
     v6 = {listener.host for listener in ours.values() if listener.is_v6}

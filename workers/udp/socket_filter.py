@@ -1,9 +1,9 @@
-"""REGISTERs that nobody has time to refuse are dropped by the kernel, before they cost a turn.
+"""Drops excess REGISTERs in the kernel when there is no time even to reject them.
 
-To read a datagram and throw it away costs a quarter of what it takes to serve it, so a worker that
-is offered twice what it can do would spend a third of its time on that. A socket filter (classic
-BPF, which needs no privilege) draws from the same bytes as the shedder does, and drops the very
-same requests. Only REGISTER: it is in no dialog, and can be told by its first bytes.
+Reading and discarding a datagram costs a quarter of serving it, so a worker offered twice its
+capacity would spend a third of its time on that. An unprivileged classic BPF socket filter hashes
+the same bytes as the load shedder and so drops exactly the same requests. It only drops REGISTER,
+which is never in a dialog and is recognizable by its first bytes.
 """
 
 from __future__ import annotations
@@ -22,16 +22,16 @@ if TYPE_CHECKING:
     from workers.udp.datagrams import DatagramSocket
 
 WHOLE: Final = 0xFFFFFFFF
-PAYLOAD: Final = 8  # behind the UDP header
+PAYLOAD: Final = 8  # offset after the UDP header
 WORDS: Final = tuple(map(bpf.word, (b"REGI", b"STER")))
 INTERVAL_S: Final = 0.1
-WORTH_IT: Final = 1_024  # of 65,536: for less the filter costs more than it saves
+WORTH_IT: Final = 1_024  # out of 65,536; below this the filter costs more than it saves
 
 
 def program(salt: int, below: int) -> list[bpf.Instruction]:
-    """A filter that drops REGISTERs which draw less than `below`, and nothing else.
+    """Build a BPF filter that drops only REGISTERs whose hash is less than `below`.
 
-    A short one is let through: it draws from fewer bytes.
+    A datagram shorter than the hashed prefix is accepted.
     """
     accept = (bpf.RETURN, 0, 0, WHOLE)
     code: list[bpf.Instruction] = [
@@ -62,27 +62,28 @@ def program(salt: int, below: int) -> list[bpf.Instruction]:
 
 
 def attach(fd: int, code: Sequence[bpf.Instruction]) -> None:
-    """Give a socket this filter instead of the one it has.
+    """Replace a socket's BPF filter.
 
-    The old one goes first: one has 11 KB, and Linux before 6.7 lets a socket have 20 KB of options.
+    The old filter is removed first: each takes 11 KB, and Linux before 6.7 allows 20 KB of options
+    per socket.
     """
     detach(fd)
     bpf.attach_program(fd, bpf.SO_ATTACH_FILTER, code)
 
 
 def detach(fd: int) -> None:
-    """Let a socket have everything that comes."""
+    """Remove a socket's BPF filter, if it has one."""
     try:
         bpf.set_option(fd, bpf.SO_DETACH_FILTER, 0)
     except OSError as error:
-        if error.errno != errno.ENOENT:  # there is none
+        if error.errno != errno.ENOENT:  # ENOENT: no filter was attached
             raise
 
 
 class SocketFilter:
-    """The filters of the sockets that a worker reads, as its shedder wants them.
+    """Keeps the BPF filters on a worker's sockets in line with its load shedder.
 
-    One that has handed its sockets over has no more say: whoever reads them sees to their filters.
+    A draining worker no longer changes the filters of the sockets it has handed over.
     """
 
     def __init__(
@@ -97,13 +98,13 @@ class SocketFilter:
         self._log = log
         self._reading = reading
         self._looked_at = 0.0
-        self._below = 0  # of the filters in place
+        self._below = 0  # threshold of the attached filters
         self._drops = 0
-        self._calmed: Sequence[DatagramSocket] = ()  # these have no filters
+        self._calmed: Sequence[DatagramSocket] = ()  # sockets known to have no filter
         self.calm()
 
     def follow(self, now: float) -> None:
-        """Under pressure: bring the filters up to date, and count what they have dropped."""
+        """Update the filters to the current shedding rate and count what they dropped."""
         if now < self._looked_at + INTERVAL_S:
             return
         self._looked_at = now
@@ -117,7 +118,7 @@ class SocketFilter:
             self._put(below)
 
     def calm(self) -> None:
-        """No filters, also none that somebody left who used these sockets before."""
+        """Remove all filters, including any left by a previous reader of these sockets."""
         self._count()
         self._below = 0
         self._calmed = self._reading()
@@ -132,13 +133,13 @@ class SocketFilter:
         try:
             for each in self._reading():
                 attach(each.fd, code)
-        except OSError as error:  # the worker drops them itself, as far as it has the time
+        except OSError as error:  # the worker then drops them itself, as time allows
             self._log.warning("overload filter refused", reason=error)
 
     def _count(self) -> None:
         if self._below:
             before, self._drops = self._drops, self._dropped()
-            unread = max(self._drops - before, 0)  # it may read fewer sockets than before
+            unread = max(self._drops - before, 0)  # the worker may now read fewer sockets
             self._shedder.unread(unread)
             self._counters.add(SHED_UNREAD, unread)
 

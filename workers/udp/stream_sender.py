@@ -1,4 +1,4 @@
-"""From a worker to the connections: what does not leave as a datagram goes to their process."""
+"""Passes a worker's TCP, TLS and WebSocket messages to the streams processes."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ TRANSPORT_ERROR = int(Stimulus.TRANSPORT_ERROR)
 
 
 class StreamSender:
-    """The rings of the streams processes, by their places."""
+    """Queues outgoing stream messages in the ring of the streams process with the connection."""
 
     def __init__(self, streams: StreamTables) -> None:
         self.flows: Flows = streams.flows
@@ -37,10 +37,10 @@ class StreamSender:
         self.answers: list[Outgoing] = []
 
     def take(self, outbox: list[Outgoing], failed: list[Outgoing]) -> list[Outgoing]:
-        """Send the requests that go by streams; the datagrams are returned, answers kept.
+        """Send the outbox's stream requests, hold its stream responses, and return the UDP entries.
 
-        A request is on its way before anybody is told so: who dies in between leaves a caller that
-        asks again.
+        Requests leave before responses, so if the worker dies in between, the caller has no
+        response and retransmits.
         """
         datagrams: list[Outgoing] = []
         for entry in outbox:
@@ -55,7 +55,7 @@ class StreamSender:
         return datagrams
 
     def finish(self, failed: list[Outgoing]) -> None:
-        """Send the answers, and wake who has to write all that."""
+        """Send the held responses and wake the streams processes."""
         answers = self.answers
         if answers:
             self.answers = []
@@ -64,7 +64,7 @@ class StreamSender:
         wake_owners(self.sleepers, self.eventfds)
 
     def push(self, entry: Outgoing, failed: list[Outgoing]) -> None:
-        """Leave a message in the ring of the process that has the connection, or will have it."""
+        """Queue a message for the streams process that has, or will open, its connection."""
         address: Address = entry[1]
         flow = address.flow
         if flow and not self.flows.is_open(flow):
@@ -88,7 +88,7 @@ class StreamSender:
             self.sleepers[place] = inbox
 
     def way_left(self, data: bytes, closed: Address) -> Address | None:
-        """Where a response goes whose connection is not open; None for a request."""
+        """Return the destination for a response whose connection is closed; None for a request."""
         if not is_response(data):
             return None
         if self.flows.takes_answers(closed.flow):
@@ -96,14 +96,17 @@ class StreamSender:
         return new_way_back(data, closed)
 
     def place_towards(self, address: Address) -> int:
-        """The process that calls an address: always the same, so that one connection serves."""
+        """Return the index of the streams process that connects to `address`, or -1 if none is up.
+
+        The choice is stable, so that one connection is reused.
+        """
         tables: list[FlowTable] = self.flows.tables
         taking = [table.place for table in tables if table.state == OPEN]
         return taking[hash(address.sockaddr) % len(taking)] if taking else -1
 
 
 def request_unsent(worker: WorkerContext, data: bytes) -> None:
-    """A request has reached nobody: its transaction, if it has one, hears of it at once."""
+    """Signal a transport error to the client transaction of a request that could not be sent."""
     message = parse(data)
     client = worker.layer.client_of(message.branch, message.method)
     if client is not None:

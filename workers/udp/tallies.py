@@ -1,6 +1,6 @@
-"""What the parts of a worker count for themselves, taken over into its counters.
+"""Copies the internal counts of a worker's components into its shared counters.
 
-Counting where it happens costs nothing there; once a second is often enough for whoever reads.
+Counting locally costs nothing on the packet path, and one update a second is enough for readers.
 """
 
 from __future__ import annotations
@@ -38,11 +38,11 @@ OTHERS: Final = (
     ids.COMMIT_CONFLICTS,
 )
 COUNTERS: Final = (*(counter for _, counter in LAYER), *OTHERS)
-WRAP: Final = 1 << 32  # where the kernel's count of a socket's drops begins anew
+WRAP: Final = 1 << 32  # the kernel's per-socket drop counter wraps here
 
 
 class Tallies:
-    """Carries one worker's tallies to its row; `take` may be called at any time."""
+    """Copies one worker's internal counts into its row of the shared counters."""
 
     def __init__(
         self,
@@ -58,10 +58,10 @@ class Tallies:
         self._faults = faults
         self._sockets = sockets
         self._taken = [0] * len(COUNTERS)
-        self._drops_before: int | None = None  # None: the sockets are not ours to speak of
+        self._drops_before: int | None = None  # None while this worker does not own the sockets
 
     def take(self) -> None:
-        """Add what has come since the last time; say what the gauges read."""
+        """Add the counts since the last call to the shared counters and update the gauges."""
         counters, transactions = self._counters, self._transactions
         counted = self._counted()
         for counter, now, before in zip(COUNTERS, counted, self._taken, strict=True):
@@ -72,15 +72,15 @@ class Tallies:
             ids.TM_INUSE_TRANSACTIONS, len(transactions.servers) + len(transactions.clients)
         )
         if self._drops_before is not None:
-            unread = counters.get(ids.SHED_UNREAD)  # dropped because the worker wanted it
+            unread = counters.get(ids.SHED_UNREAD)  # dropped on purpose by the overload filter
             more = self._drops() - self._drops_before - unread - counters.get(ids.RECEIVE_DROPS)
             counters.add(ids.RECEIVE_DROPS, (more + WRAP // 2) % WRAP - WRAP // 2)
 
     def answer_for_sockets(self, drops_before: int | None) -> int:
-        """Count from now on what the kernel drops; what it had dropped before this row's first.
+        """Start counting the kernel's drops on the sockets; return the baseline drop count.
 
-        The kernel counts by socket, and sockets outlive workers, and their places. None: nobody
-        has read these sockets in this place yet.
+        The kernel counts per socket, and sockets outlive workers. `drops_before` is None if no
+        worker at this index has read these sockets yet.
         """
         if drops_before is None:
             counted = self._counters.get(ids.RECEIVE_DROPS) + self._counters.get(ids.SHED_UNREAD)
@@ -89,7 +89,7 @@ class Tallies:
         return drops_before
 
     def let_go_of_sockets(self) -> None:
-        """Somebody else answers for them from now on."""
+        """Stop counting the sockets' drops, because another worker reads them now."""
         self.take()
         self._drops_before = None
 

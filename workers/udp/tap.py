@@ -1,4 +1,4 @@
-"""Copies of a worker's messages for the tracer, as long as anybody traces."""
+"""Copies a worker's SIP messages to the tracer while a trace is active."""
 
 from __future__ import annotations
 
@@ -23,7 +23,10 @@ SECOND_NS = 1_000_000_000
 
 
 class Tap:
-    """Puts what is wanted into the tracer's ring; `own` are the sockaddrs of our listeners."""
+    """Copies messages that match a trace into the tracer's ring.
+
+    `own` holds the sockaddrs of the local listeners.
+    """
 
     def __init__(
         self, ring: Inbox, selection: Selection, own: tuple[bytes, ...], counters: Counters
@@ -32,12 +35,12 @@ class Tap:
         self.selection = selection
         self.own = own
         self.counters = counters
-        self.last_ns = 0  # the time of the last copy
+        self.last_ns = 0  # timestamp of the last copy
 
     def received(self, batch: list[tuple[int, bytes, int, bytes]]) -> None:
-        """Copy of a batch as a socket or an inbox gives it.
+        """Copy the matching messages of a received batch to the tracer.
 
-        One without a time was received before, by a worker or by us.
+        Messages without a timestamp were already received once and are skipped.
         """
         dropped = 0
         for listener, sockaddr, received_ns, data in batch:
@@ -51,7 +54,7 @@ class Tap:
         self.counters.add(TRACE_DROPS, dropped)
 
     def sent(self, outbox: list[tuple[bytes, Address, int, Transaction | None]]) -> None:
-        """Copy of what leaves."""
+        """Copy the matching outgoing messages to the tracer."""
         dropped = 0
         now_ns = time.time_ns()
         for data, address, listener, _ in outbox:
@@ -65,10 +68,11 @@ class Tap:
         self.counters.add(TRACE_DROPS, dropped)
 
     def copy(self, wanted: int, listener: int, other: bytes, moment_ns: int, data: bytes) -> bool:
-        """Whether there was room; where there was none, nobody tries the rest of a batch.
+        """Queue one copy for the tracer; return False if the ring is full.
 
-        Whoever sorts copies by their times gets them in the order in which we saw the messages: a
-        batch has one time, and an answer may be here before the time of its question is read.
+        Timestamps are made strictly increasing, so that sorting by time gives the processing order:
+        a batch shares one timestamp, and a response may arrive before its request's send time is
+        read.
         """
         if 0 <= self.last_ns - moment_ns < SECOND_NS:
             moment_ns = self.last_ns + STEP_NS

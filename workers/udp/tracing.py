@@ -1,4 +1,4 @@
-"""A worker's part in tracing: what it copies follows the tracer's page."""
+"""Keeps a worker's trace tap in sync with the tracer's list of active traces."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 
 class TraceFollower:
-    """Taps the traffic while there are traces; without any nothing is in its way."""
+    """Installs a tap on a worker's traffic while traces are active, and removes it afterwards."""
 
     def __init__(self, child: Child, worker: WorkerContext, traffic: Traffic) -> None:
         self.page, self.ring = child.tables.traces, child.tables.traced
@@ -27,11 +27,11 @@ class TraceFollower:
         worker.internal_messages[int(InternalMessage.TRACES)] = self.hear
 
     def hear(self, data: bytes) -> None:
-        """Somebody has begun to trace, or ended it."""
+        """Handle the internal message that a trace has started or ended."""
         self.look()
 
     def look(self) -> None:
-        """Once a second: copy what is wanted by now."""
+        """Rebuild the tap if the active traces or the listeners changed; called once a second."""
         identity = self.worker.identity
         if self.seen == (self.page.serial, identity):
             return

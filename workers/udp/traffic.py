@@ -1,7 +1,7 @@
-"""What a worker's messages are and how long they take, counted by the batch.
+"""A worker's message counts and latency histograms, updated per batch.
 
-A message is judged by its first bytes, before anybody parses it. Times are those of a turn: from
-when the kernel received its oldest message until everything that was decided has been sent.
+Messages are classified by their first bytes, before parsing. Latency is measured per loop
+iteration: from the kernel's receipt of the oldest message until all output has been sent.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ STEPS = measures.STEPS
 OTHER = measures.METHOD_COUNT - 1
 OTHER_CLASS = measures.CLASSES.index("other request")
 RESPONSE_CLASS = measures.CLASSES.index("response")
-LONGEST = 12  # methods in letters, and more than one to spare
+LONGEST = 12  # longest method name in bytes, plus a margin
 BYTES = 256
 if not cython.compiled:
     FIRST_OF, LENGTH = [OTHER] * BYTES, [0] * OTHER
@@ -47,7 +47,7 @@ for place, end_us in enumerate(measures.STEPS_US):
 
 
 def method_of(data: bytes) -> int:
-    """Which of measures.METHODS a request is, by three letters and how long the word is."""
+    """Return a request's index in `measures.METHODS`, from three letters and the name's length."""
     p = data
     if len(data) < LONGEST:
         return OTHER
@@ -60,7 +60,7 @@ def method_of(data: bytes) -> int:
 
 
 def code_of(data: bytes) -> int:
-    """The status code of a response; 0 for anything else."""
+    """Return the status code of a response, or 0 if `data` is not a response."""
     p = data
     if len(data) < 12 or p[0] != ord("S") or p[1] != ord("I") or p[2] != ord("P"):
         return 0
@@ -71,7 +71,7 @@ def code_of(data: bytes) -> int:
 
 
 def step_of(time_us: int) -> int:
-    """Which step of a histogram a time belongs to."""
+    """Return the histogram bucket for a duration in microseconds."""
     step = 0
     while step < STEPS - 1 and time_us > ENDS_US[step]:
         step += 1
@@ -79,18 +79,18 @@ def step_of(time_us: int) -> int:
 
 
 class Traffic:
-    """One worker's counts of messages and times, in its row of the matrix."""
+    """Counts one worker's messages by method and status code, and records their latency."""
 
     def __init__(self, counters: Counters) -> None:
         self.counters = counters
-        self.tap: Tap | None = None  # who gets copies, while anybody traces
+        self.tap: Tap | None = None  # set while a trace is active
         if not cython.compiled:
             self.seen = [0] * CLASS_COUNT
         for kind in range(CLASS_COUNT):
             self.seen[kind] = 0
 
     def received(self, batch: list[tuple[int, bytes, int, bytes]]) -> None:
-        """Count a batch as a socket or an inbox gives it."""
+        """Count a batch of received messages and pass it to the trace tap."""
         for listener, _, _, data in batch:
             code = code_of(data)
             if code:
@@ -104,12 +104,12 @@ class Traffic:
             self.tap.received(batch)
 
     def answered(self, pongs: list[int]) -> None:
-        """Count answers to NAT pings, each with its status above its number."""
+        """Count NAT keepalive responses; each entry has the status code in its upper 32 bits."""
         for pong in pongs:
             self.counters.add(RECEIVED_CODE + (pong >> 32), 1)
 
     def sent(self, outbox: list[tuple[bytes, Address, int, Transaction | None]]) -> None:
-        """Count what leaves."""
+        """Count the outgoing messages and pass them to the trace tap."""
         for data, _, _, _ in outbox:
             code = code_of(data)
             if code:
@@ -120,7 +120,7 @@ class Traffic:
             self.tap.sent(outbox)
 
     def settle(self, waited_ns: int, taken_ns: int) -> None:
-        """A turn is over: its messages had waited so long, and have taken so long with that."""
+        """Record the queueing and total latency of the messages of the finished loop iteration."""
         total = 0
         for kind in range(CLASS_COUNT):
             count = self.seen[kind]
@@ -131,6 +131,6 @@ class Traffic:
         self.observe(WAITED, total, waited_ns // 1_000)
 
     def observe(self, histogram: int, count: int, time_us: int) -> None:
-        """Enter so many of one time."""
+        """Add `count` observations of `time_us` to a histogram."""
         self.counters.add(histogram + step_of(time_us), count)
         self.counters.add(histogram + STEPS, count * time_us)

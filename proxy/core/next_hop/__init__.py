@@ -1,1 +1,1 @@
-"""Where a request goes next: RFC 3263, open connections, and the nodes that have them."""
+"""Next-hop selection: DNS (RFC 3263), open connections, and the nodes that own them."""

@@ -1,4 +1,4 @@
-"""DNS questions, answers, and answers remembered for as long as they may be."""
+"""DNS query and result types, and a cache that honours their TTLs."""
 
 from __future__ import annotations
 
@@ -6,23 +6,23 @@ from typing import NamedTuple
 
 from proxy.limits.bounds import DNS_CACHE
 
-# Why a search has found nothing.
+# Reasons for a failed lookup.
 NO_SUCH_HOST = "no such host"
 SILENT = "DNS does not answer"
 FULL = "too many DNS questions are open"
 CLOSED = "the resolver is closed"
-UNKNOWN = frozenset({SILENT, FULL, CLOSED})  # there may be such a host
+UNKNOWN = frozenset({SILENT, FULL, CLOSED})  # temporary failures: the host may exist
 
 
 class Query(NamedTuple):
-    """One question: a lower-case name without its last dot, and "A", "AAAA", "SRV" or "NAPTR"."""
+    """A DNS query: a lower-case name without trailing dot, and "A", "AAAA", "SRV" or "NAPTR"."""
 
     name: bytes
     kind: str
 
 
 class Naptr(NamedTuple):
-    """RFC 3403; `flags` and `service` in upper case, `replacement` a name."""
+    """A NAPTR record (RFC 3403); `flags` and `service` are in upper case."""
 
     order: int
     preference: int
@@ -33,7 +33,7 @@ class Naptr(NamedTuple):
 
 
 class Srv(NamedTuple):
-    """RFC 2782; an empty `target` stands for the root: the service is not offered."""
+    """An SRV record (RFC 2782); an empty `target` means that the service is not offered."""
 
     priority: int
     weight: int
@@ -42,15 +42,15 @@ class Srv(NamedTuple):
 
 
 class DnsAnswer(NamedTuple):
-    """What came back: `records` (addresses as text for A and AAAA), none of them, or a failure."""
+    """A DNS result: `records` (A and AAAA as text), no records, or a failure."""
 
     records: tuple[bytes, ...] | tuple[Srv, ...] | tuple[Naptr, ...] = ()
-    ttl: int = 0  # seconds; of a negative answer: ignored, DnsCache has its own
-    failed: bool = False  # no answer at all: a timeout, a refusing or broken server
+    ttl: int = 0  # seconds; ignored for a negative result, where `DnsCache` has its own
+    failed: bool = False  # timeout or server error
 
 
 class DnsCache:
-    """A bounded cache with negative entries. Seconds of any clock that does not go back."""
+    """A bounded DNS cache with negative entries; times are seconds of a monotonic clock."""
 
     def __init__(
         self,
@@ -69,7 +69,7 @@ class DnsCache:
         return len(self._answers)
 
     def get(self, query: Query, now: float) -> DnsAnswer | None:
-        """The remembered answer, or None when there is none that still counts."""
+        """Return the cached result of a query, or None if it is missing or expired."""
         entry = self._answers.get(query)
         if entry is None:
             return None
@@ -79,7 +79,7 @@ class DnsCache:
         return entry[1]
 
     def put(self, query: Query, answer: DnsAnswer, now: float) -> None:
-        """Remember `answer`; at the bound the one remembered first goes."""
+        """Cache a DNS result, evicting the oldest entry if the cache is full."""
         seconds = self._seconds(answer)
         self._answers.pop(query, None)
         if seconds <= 0 or self.capacity <= 0:

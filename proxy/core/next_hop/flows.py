@@ -1,7 +1,8 @@
-"""Phones that are reached by a connection: whether they are still there, and the way back.
+"""Connection-oriented flows: whether a phone's connection is open, and routing over it.
 
-Our Via names the connection by which a request came, `;i=tls-1a2b`, and its branch vouches for
-that. So a worker that never saw the request sends the response back by the same one (R4).
+Our Via names the connection on which a request arrived (`;i=tls-1a2b`), and its branch
+authenticates that. A worker that never saw the request can thus send the response over the same
+connection (R4).
 """
 
 from __future__ import annotations
@@ -18,14 +19,14 @@ from proxy.sip.uri import parse_uri
 
 
 def reachable(worker: WorkerContext, targets: list[Target]) -> list[Target]:
-    """The targets without those whose connection is closed: nobody can call them now."""
+    """Return the targets, omitting those whose connection has closed."""
     if worker.flows is None:
         return targets
     return [target for target in targets if is_reachable(worker, target)]
 
 
 def is_reachable(worker: WorkerContext, target: Target) -> bool:
-    """Whether no connection leads to a target, or one that is open."""
+    """Return True unless a target depends on a connection that has closed."""
     flows: Flows | None = worker.flows
     if flows is None or not target.received:
         return True
@@ -36,10 +37,10 @@ def is_reachable(worker: WorkerContext, target: Target) -> bool:
 
 
 def find_again(worker: WorkerContext, aor: bytes, target: Target) -> None:
-    """Reach a phone of this user by the connection that it has now.
+    """Point a target at the current connection of the same phone of the user `aor`.
 
-    It has registered again, perhaps from another port or network, and so with another Contact.
-    Of several, one with the transport that it had is more likely to be it.
+    The phone may have re-registered from another port or network, with another Contact. Of several
+    candidates, one with the same transport is preferred.
     """
     before = parse_uri(target.uri)
     user, is_alike = before.user, False
@@ -48,13 +49,13 @@ def find_again(worker: WorkerContext, aor: bytes, target: Target) -> None:
         uri = parse_uri(phone.uri)
         if uri.user == user and (uri.transport == before.transport or not is_alike):
             is_alike = uri.transport == before.transport
-            target.received = phone.received or uri.hostport  # by UDP, and behind no NAT
+            target.received = phone.received or uri.hostport  # a UDP phone that is not behind NAT
         if phone.uri == target.uri:
             return
 
 
 def reached_now(worker: WorkerContext, aor: bytes, contact: bytes, reached: bytes) -> bytes:
-    """Where a side of a call is `reached`; if it has come back, by the connection it has now."""
+    """Return a party's address `reached`, or its new connection if the old one has closed."""
     target = target_for(contact)
     target.received = reached
     if not is_reachable(worker, target):
@@ -63,7 +64,7 @@ def reached_now(worker: WorkerContext, aor: bytes, contact: bytes, reached: byte
 
 
 def address_now(worker: WorkerContext, request: Message, address: Address) -> Address | None:
-    """Where a phone is reached that got a request at an address; None: its connection has ended."""
+    """Return the current address of a phone that got `request` at `address`; None if gone."""
     flows: Flows | None = worker.flows
     if flows is None or not address.flow or flows.is_open(address.flow):
         return address
@@ -76,7 +77,7 @@ def address_now(worker: WorkerContext, request: Message, address: Address) -> Ad
 
 
 def flow_name(source: Address) -> bytes:
-    """How our Via names a connection."""
+    """Return the name of a connection, as used in the `i` parameter of our Via."""
     if not source.way:
         way = source.reach[len(source.hostport) + len(b";transport=") :]
         source.way = way.replace(b";flow=", b"-")
@@ -84,7 +85,7 @@ def flow_name(source: Address) -> bytes:
 
 
 def way_back(ours: Via, below: Via) -> tuple[Address | None, bytes]:
-    """Where a response goes below whose Via ours stands, and what our branch says of that."""
+    """Return a response's destination from the two top Vias, and the origin our branch signs."""
     address = response_address(below)
     name = ours.param(b"i")
     if address is None or not name:

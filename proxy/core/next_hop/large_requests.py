@@ -1,8 +1,8 @@
-"""Requests that may not fit into one packet go by TCP, where the next hop takes that.
+"""TCP for requests that may exceed the MTU, if the next hop accepts it (RFC 3261 §18.1.1).
 
-RFC 3261 §18.1.1: a network that cuts packets may lose them. Many carriers listen on UDP only, so
-the request follows by UDP when TCP leads nowhere, and that is remembered for a while. Phones that
-have registered by UDP, and what belongs to a call, go on by UDP.
+Fragmented UDP packets may be lost. Many carriers listen on UDP only, so the request falls back to
+UDP if TCP fails, and that is cached for a while. Requests to phones registered over UDP and
+in-dialog requests always stay on UDP.
 """
 
 from __future__ import annotations
@@ -20,14 +20,14 @@ HOPS: Final = 4_096
 
 
 class LargeRequests:
-    """What one worker knows of next hops; `limit` bytes still go by UDP."""
+    """One worker's TCP selection for requests above `limit` bytes."""
 
     def __init__(self, limit: int) -> None:
         self.limit = limit
-        self._deaf: dict[Address, float] = {}  # to TCP, until when
+        self._deaf: dict[Address, float] = {}  # next hops without TCP, and when that entry expires
 
     def way(self, message: Message, target: Target, address: Address, now: float) -> Address | None:
-        """The address to try first; None: UDP it is."""
+        """Return the TCP address to try first for a large request, or None to use UDP."""
         if address.transport != UDP or message.to_tag or target.methods:
             return None
         if parse_uri(target.next_hop or target.uri).transport or self._deaf.get(address, 0.0) > now:
@@ -35,7 +35,7 @@ class LargeRequests:
         return address_by(address, TCP)
 
     def give_up_on(self, address: Address, now: float) -> None:
-        """It has not answered by TCP."""
+        """Remember that a next hop did not respond over TCP."""
         if len(self._deaf) >= HOPS:
             self._deaf.clear()
         self._deaf[address] = now + REMEMBERED_S

@@ -1,7 +1,7 @@
-"""RFC 3263: from the next hop of a URI to the addresses to try, and how, best first.
+"""Locating SIP servers (RFC 3263): from a URI to an ordered list of addresses and transports.
 
-`locate` is a generator that never waits: it yields the questions to ask, is sent their answers in
-the same order, and returns what it found. Who asks, caches and keeps time is the caller's business.
+`locate` is a generator without I/O: it yields DNS queries, is sent their results in the same order,
+and returns the addresses. Resolving, caching and timeouts are left to the code that drives it.
 """
 
 from __future__ import annotations
@@ -26,9 +26,9 @@ _KINDS = {4: "A", 6: "AAAA"}
 @cython.freelist(16)
 @cython.cclass
 class NextHop:
-    """Who to send to: a host name or literal without brackets, a port or 0, a transport or b""."""
+    """A next hop: host name or IP literal without brackets, port or 0, transport or b""."""
 
-    # Not a named tuple: one is made for every message sent, and those take their time.
+    # Not a named tuple, which is too slow to create for every message sent.
     def __init__(self, host: bytes, port: int, transport: bytes) -> None:
         self.host = host
         self.port = port
@@ -51,7 +51,7 @@ class NextHop:
 
 
 class Located(NamedTuple):
-    """Where to send, in the order of trying; when nowhere, why in a few words."""
+    """The result of a next-hop lookup: addresses in the order to try, or a failure reason."""
 
     targets: tuple[Address, ...]
     failure: str = ""
@@ -63,18 +63,18 @@ Places: TypeAlias = Generator[tuple[Query, ...], tuple[DnsAnswer, ...], tuple[in
 
 
 class SearchFailed(LocateError):
-    """Ends a search: nothing can be found, and the text says why."""
+    """Raised to end a next-hop lookup that cannot succeed; the message gives the reason."""
 
 
 def spoken_as(uri: Uri, transport: bytes) -> Uri:
-    """The URI of a side that is spoken to by this transport, and may not say so; b"": unknown."""
+    """Return a URI with `transport` added if it has none; b"" leaves it unchanged."""
     if not transport or uri.transport:
         return uri
     return parse_uri(uri.raw + b";transport=" + transport)
 
 
 def next_hop(uri: Uri, served: tuple[bytes, ...]) -> NextHop:
-    """The next hop `uri` names (RFC 3263 §4); LocateError when none of ours can get there."""
+    """Return a URI's next hop (RFC 3263 §4); raise LocateError if its transport is unusable."""
     transport = uri.transport
     if uri.scheme == b"sips":
         if transport == b"udp":
@@ -90,7 +90,7 @@ def next_hop(uri: Uri, served: tuple[bytes, ...]) -> NextHop:
 
 
 def known_hop(hop: NextHop) -> Address | None:
-    """The address of a next hop that names one: no question needed."""
+    """Return the address of a next hop whose host is an IP literal, else None."""
     if hop.transport in (b"", b"udp"):
         return literal(hop.host, hop.port)
     transport = TRANSPORTS.index(hop.transport)
@@ -98,7 +98,7 @@ def known_hop(hop: NextHop) -> Address | None:
 
 
 def listed_at(hop: NextHop, hosts: Sequence[bytes]) -> tuple[Address, ...]:
-    """The addresses of a next hop whose host is known without the DNS."""
+    """Return a next hop's addresses from a static list of hosts, without DNS."""
     transport = TRANSPORTS.index(hop.transport) if hop.transport else UDP
     port = hop.port or WAYS[transport].port
     found = [by_transport(literal(host, port), transport, hop.host) for host in hosts]
@@ -106,16 +106,17 @@ def listed_at(hop: NextHop, hosts: Sequence[bytes]) -> tuple[Address, ...]:
 
 
 def by_transport(address: Address | None, transport: int, domain: bytes) -> Address | None:
-    """The address by this transport; a certificate there has to bear the name of `domain`."""
+    """Return an address with `transport` set; for TLS, the certificate must name `domain`."""
     if address is None or transport == UDP:
         return address
     return address_by(address, transport, 0, domain if WAYS[transport].is_secure else b"")
 
 
 def literal(host: bytes, port: int) -> Address | None:
-    """The address when `host` is one already: no question needed (§4.2).
+    """Return the address if `host` is an IP literal (§4.2), else None.
 
-    None as well for what is not one host's: nobody is to make us speak to a whole network.
+    Broadcast and multicast addresses give None too, so that a request cannot target a whole
+    network.
     """
     try:
         address = address_of(host, port or SIP_PORT)
@@ -130,9 +131,10 @@ def locate(
     families: Sequence[int] = (4, 6),
     transports: Sequence[int] = (UDP,),
 ) -> Search:
-    """Search for `hop`; `uniform` draws from [0, 1), `families` are 4 and 6 in wanted order.
+    """Resolve `hop` to addresses, as a generator of DNS queries.
 
-    `transports` are those that this node speaks.
+    `uniform` returns random numbers in [0, 1). `families` lists the IP versions in order of
+    preference, and `transports` those that this node supports.
     """
     address = known_hop(hop)
     if address is not None:
@@ -146,7 +148,7 @@ def locate(
 
 
 def checked_name(host: bytes) -> bytes:
-    """`host` as a DNS name can be asked for."""
+    """Return `host` normalised for a DNS query; raise SearchFailed if it is invalid."""
     name = host.lower().removesuffix(b".")
     if not is_name(name):
         raise SearchFailed("not a host name")
@@ -154,24 +156,24 @@ def checked_name(host: bytes) -> bytes:
 
 
 def is_name(name: bytes) -> bool:
-    """Whether lower-case `name` is something to ask the DNS for."""
+    """Return True if the lower-case `name` is a valid DNS host name."""
     if not 0 < len(name) <= DNS_NAME_BYTES or not _NAME_BYTES.issuperset(name):
         return False
     labels = name.split(b".")
-    if labels[-1].isdigit():  # an address that literal() refused, or an odd spelling of one
+    if labels[-1].isdigit():  # an IP address that `literal` rejected, or an unusual spelling of one
         return False
     return all(0 < len(label) <= LABEL_BYTES for label in labels)
 
 
 def _places(name: bytes, hop: NextHop, uniform: Uniform, transports: Sequence[int]) -> Places:
-    """The transport, and names and ports to try in order: §4.1 for the one, §4.2 for the others."""
+    """Return the transport (§4.1) and the ordered hosts and ports to try (§4.2)."""
     transport = TRANSPORTS.index(hop.transport) if hop.transport else UDP
     if hop.port:
         return transport, [Srv(0, 0, hop.port, name)]
     services = [(transport, WAYS[transport].prefix + name)]
     if not hop.transport:
         (answer,) = yield (Query(name, "NAPTR"),)
-        # A server that cannot answer NAPTR often answers SRV well: only what it says counts.
+        # A NAPTR failure is ignored, because such servers often handle SRV correctly.
         chosen = naptr_service(cast("tuple[Naptr, ...]", answer.records), transports)
         streams = [one for one in transports if one != UDP and not WAYS[one].is_web]
         others = [(one, WAYS[one].prefix + name) for one in streams]
@@ -184,7 +186,7 @@ def _places(name: bytes, hop: NextHop, uniform: Uniform, transports: Sequence[in
         records = cast("tuple[Srv, ...]", answer.records)
         if offered := _offered(records, uniform):
             return transport, offered
-        if records and not declined:  # RFC 2782: decidedly not by this transport
+        if records and not declined:  # RFC 2782: the service is explicitly not offered
             declined = TRANSPORTS[transport].decode().upper()
     if declined:
         raise SearchFailed(f"the domain offers no SIP over {declined}")
@@ -205,7 +207,7 @@ def _priority(record: Srv) -> int:
 def naptr_service(
     records: Sequence[Naptr], transports: Sequence[int] = (UDP,)
 ) -> tuple[int, bytes] | None:
-    """The transport and the SRV name of the best usable NAPTR record (§4.1)."""
+    """Return the transport and SRV name of the best usable NAPTR record (§4.1), or None."""
     services = {WAYS[transport].service: transport for transport in transports}
     usable = [
         record
@@ -226,10 +228,10 @@ def _naptr_rank(record: Naptr) -> tuple[int, int]:
 
 
 def srv_order(records: Sequence[Srv], uniform: Uniform) -> list[Srv]:
-    """RFC 2782: by priority, and within one by repeated weighted draws."""
+    """Order SRV records by priority, then by weighted random selection (RFC 2782)."""
     ordered: list[Srv] = []
     for priority in sorted({record.priority for record in records}):
-        # Weight 0 first, so that it has its very small chance.
+        # Weight 0 goes first, so that it keeps a very small chance.
         waiting = sorted((r for r in records if r.priority == priority), key=_weight)
         while waiting:
             ordered.append(waiting.pop(_draw(waiting, uniform)))
@@ -252,7 +254,7 @@ def _draw(waiting: list[Srv], uniform: Uniform) -> int:
 
 
 def _addresses(places: list[Srv], families: Sequence[int], transport: int, domain: bytes) -> Search:
-    """Resolve every place; a target that fails is one way less, not a failure."""
+    """Resolve all SRV targets to addresses; targets that fail are skipped."""
     queries = tuple(Query(place.target, _KINDS[family]) for place in places for family in families)
     answers = yield queries
     targets: list[Address] = []

@@ -1,7 +1,7 @@
-"""A Route that names this server in a way that only the DNS knows: an outbound proxy by its name.
+"""Removal of Route entries whose host name resolves to this server (outbound proxy by name).
 
-Phones put it before all others, in later requests too. Before a policy sees the request, such
-entries are taken off as our own are. Names of the configuration need no question (identity.py).
+Phones put such an entry first, also in in-dialog requests. It is removed like our own Route before
+the policy runs. Names in the configuration need no DNS lookup (`Identity`).
 """
 
 from __future__ import annotations
@@ -21,27 +21,27 @@ if TYPE_CHECKING:
     from proxy.core.request import ServerRequest
 
 PATIENCE_S: Final = 2.0
-MOST_OPEN: Final = 32  # questions: strangers may name what they like
+MOST_OPEN: Final = 32  # limit on pending lookups, because any sender can choose the names
 
 
 class Question(Pending):
-    """Where a name leads."""
+    """A pending DNS lookup of a Route entry's host name."""
 
     open = 0
 
     def ask(self, request: ServerRequest, hop: NextHop) -> None:
-        """Ask the resolver, which may know it at once."""
+        """Start the lookup; it completes at once if the result is cached."""
         Question.open += 1
         request.worker.resolve(hop.host, hop.port, hop.transport, self.located)
 
     def located(self, located: Located) -> None:
-        """The resolver's answer."""
+        """Complete the lookup with the resolver's result."""
         Question.open -= 1
         self.finish(located)
 
 
 def named_first(request: ServerRequest) -> NextHop | None:
-    """The name in the topmost Route that is left; None for an address, a user, or none."""
+    """Return the next hop of the top remaining Route if it is a host name without a user."""
     routes = request.relaying.routes()
     if not routes or Question.open >= MOST_OPEN:
         return None
@@ -55,7 +55,7 @@ def named_first(request: ServerRequest) -> NextHop | None:
 
 
 def take_off(request: ServerRequest, located: Any) -> bool:
-    """Take the topmost Route off if it leads to one of our listeners."""
+    """Remove the top Route and return True if it resolved to one of our listeners."""
     identity = request.worker.identity
     if not located or not any(identity.is_listener(at.host, at.port) for at in located.targets):
         return False
@@ -67,7 +67,7 @@ def take_off(request: ServerRequest, located: Any) -> bool:
 
 
 def take_off_known(request: ServerRequest) -> Question | None:
-    """Take off all that is known to lead here; the question that somebody has to wait for."""
+    """Remove Routes cached as local; return the first lookup that must be awaited, or None."""
     while (hop := named_first(request)) is not None:
         question = Question()
         question.ask(request, hop)
@@ -81,7 +81,7 @@ def take_off_known(request: ServerRequest) -> Question | None:
 async def after_names(
     policy: Callable[[Any], Coroutine[Any, Any, None]], request: ServerRequest
 ) -> None:
-    """The policy, once it is known whether a Route names us."""
+    """Resolve and remove Route entries that name this server, then run the policy."""
     worker = request.worker
     while (question := take_off_known(request)) is not None:
         worker.pendings.begin(question, PATIENCE_S, worker.now)

@@ -1,1 +1,1 @@
-"""What only we can have made: branches, cookies and tokens with the cluster's signature (R4)."""
+"""Via branches, Route cookies and tokens that are signed with the cluster secret (R4)."""

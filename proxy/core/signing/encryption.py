@@ -1,7 +1,7 @@
-"""Texts that travel with a call, and that only this server and its nodes can read.
+"""Authenticated encryption of tokens that travel in SIP messages; only the cluster can read them.
 
-mac: 8 bytes | text      in letters and digits; the mac over the text says by which bytes it is
-                         made unreadable
+A token is the URL-safe base64 of an 8-byte MAC followed by the ciphertext. The MAC of the plaintext
+selects the keystream.
 """
 
 from __future__ import annotations
@@ -20,10 +20,10 @@ if not cython.compiled:
 
 MAC_BYTES = 8
 ROOM = bytes(MAC_BYTES)
-LATEST = 16_384  # texts that are kept: calls that ring wait for answers which bring them
-TO_URL = bytes.maketrans(b"+/", b"-_")  # what a parameter may hold
+LATEST = 16_384  # cached tokens; ringing calls get theirs back in responses
+TO_URL = bytes.maketrans(b"+/", b"-_")  # characters allowed in a URI parameter
 FROM_URL = bytes.maketrans(b"-_", b"+/")
-# What Vias and Routes have in common, and the byte for it. Other nodes read by it: it stays so.
+# Compression dictionary for Via and Route. Other nodes decode with it, so it must not change.
 WORDS = (
     (b"SIP/2.0/UDP ", b"\x80"),
     (b"SIP/2.0/T", b"\x81"),
@@ -35,14 +35,15 @@ WORDS = (
     (b";lr;did=", b"\x87"),
     (b";k=", b"\x88"),
 )
-AS_IT_IS = b"\xff"  # before a text that has such bytes itself
+AS_IT_IS = b"\xff"  # prefix of uncompressed text that has non-ASCII bytes
 _draft = Draft()
 
 
 def sealed(signer: Signer, bound: bytes, texts: list[bytes], packs: bool = False) -> bytes:
-    """These texts, which hold no NUL, as letters and digits, the same at every node.
+    """Encrypt NUL-free `texts` into a URL-safe token that is the same on every node.
 
-    `bound` is what they belong to. With `packs` it gets shorter than they are.
+    `bound` is the context that the token is valid for, such as a Call-ID. With `packs` the texts
+    are compressed first.
     """
     text = b"\0".join(texts)
     if packs:
@@ -57,7 +58,7 @@ def sealed(signer: Signer, bound: bytes, texts: list[bytes], packs: bool = False
 
 
 def opened(signer: Signer, bound: bytes, text: bytes, packs: bool = False) -> list[bytes]:
-    """The texts again; none for what we have not sealed for this."""
+    """Decrypt a token into its texts; return [] unless it is valid for the context `bound`."""
     known = signer.opened.get(text)
     if known is not None and known[0] == bound:
         return known[1]
@@ -78,7 +79,7 @@ def opened(signer: Signer, bound: bytes, text: bytes, packs: bool = False) -> li
 
 
 def remember(known: dict[bytes, Any], name: bytes, meaning: Any) -> int:
-    """Keep what the other messages of a call are about to need."""
+    """Cache a value for a call's later messages; a full cache is cleared first."""
     if len(known) >= LATEST:
         known.clear()
     known[name] = meaning
@@ -86,14 +87,14 @@ def remember(known: dict[bytes, Any], name: bytes, meaning: Any) -> int:
 
 
 def cover(signer: Signer, mac: int, whole: bytearray) -> int:
-    """Make what is behind the mac unreadable, or readable again."""
+    """Encrypt or decrypt the bytes after the MAC in place, by XOR with the keystream."""
     for at in range(MAC_BYTES, len(whole), 8):
         blend(whole, at, signer.names_key(mac, at // 8 - 1))
     return 0
 
 
 def blend(whole: bytearray, at: int, word: int) -> int:
-    """Eight bytes, as many as there are, with those of a number."""
+    """XOR up to eight bytes at offset `at` with a big-endian 64-bit `word`."""
     p = whole
     for i in range(min(8, len(whole) - at)):
         p[at + i] ^= word >> (56 - 8 * i) & 0xFF
@@ -101,7 +102,7 @@ def blend(whole: bytearray, at: int, word: int) -> int:
 
 
 def packed(text: bytes) -> bytes:
-    """A text made short."""
+    """Compress text by replacing common Via and Route substrings with single bytes."""
     if not text.isascii():
         return AS_IT_IS + text
     p = text
@@ -125,7 +126,7 @@ def packed(text: bytes) -> bytes:
 
 
 def unpacked(text: bytes) -> bytes:
-    """The opposite."""
+    """Decompress text that `packed` has compressed."""
     if text.startswith(AS_IT_IS):
         return text[1:]
     for word, byte in WORDS:

@@ -11,7 +11,7 @@ cdef int MAC_BYTES, RECORD_ROUTE, SIP_PORT
 cdef bytes COOKIE_IS
 
 cdef inline char *put_place(char *room, Bytes p, Py_ssize_t size, bint is_read) noexcept:
-    """Copy where somebody is reached, written or read; a parameter holds no ; and no =."""
+    """Copy an address, escaping `;` and `=` for a URI parameter, or unescaping if `is_read`."""
     cdef Py_ssize_t i
     cdef unsigned char one
     for i in range(size):
@@ -24,7 +24,7 @@ cdef inline char *put_place(char *room, Bytes p, Py_ssize_t size, bint is_read) 
     return room + size
 
 cdef inline bytes written(bytes side, bytes reach, unsigned long long mac):
-    """A token, signed so."""
+    """Build a flow token from its parameter prefix, address and MAC."""
     cdef Py_ssize_t size = PyBytes_GET_SIZE(side)
     cdef Py_ssize_t length = PyBytes_GET_SIZE(reach)
     cdef bytes made = PyBytes_FromStringAndSize(NULL, size + length + 17)
@@ -36,7 +36,7 @@ cdef inline bytes written(bytes side, bytes reach, unsigned long long mac):
     return made
 
 cdef inline bytes read(bytes tokens, Py_ssize_t start, Py_ssize_t end):
-    """The place that stands there in a token."""
+    """Return the unescaped address between two offsets of a flow token."""
     cdef bytes made = PyBytes_FromStringAndSize(NULL, end - start)
     put_place(PyBytes_AS_STRING(made), <Bytes>tokens + start, end - start, True)
     return made

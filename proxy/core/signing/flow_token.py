@@ -1,12 +1,12 @@
-"""Flow tokens (RFC 5626 §5.2): where a side of a call really is, in our Record-Route.
+"""Flow tokens (RFC 5626 §5.2): each party's real address, carried in our Record-Route.
 
-What is sent to a phone behind a NAT has to go where its messages come from, whatever its Contact
-says. Our Record-Route travels with the call, so each side brings back where the other one is:
+Requests to a phone behind NAT must go to its source address, whatever its Contact says. The
+Record-Route travels with the dialog, so each party's requests bring the other's address:
 
     <sip:192.0.2.100:5060;lr;callee=203.0.113.8:5062~0123456789abcdef;k=0123456789abcdef>
 
-A token is signed for its call and for the Contact that it stands in for: a side that names another
-place later on is looked for there.
+A token is signed for its call and for the Contact that it replaces. If a party later sends another
+Contact, the token no longer applies.
 """
 
 from __future__ import annotations
@@ -25,16 +25,16 @@ if not cython.compiled:
     from proxy.core.signing.signer import has_digits
     from proxy.sip.grammar import cut, find_byte, find_text, same_text, scan_number
 
-    # What a parameter of a URI may not hold, and what stands there for it.
+    # Characters that a URI parameter cannot contain, and their replacements.
     WRITTEN = bytes.maketrans(b";=", b"~+")
     READ = bytes.maketrans(b"~+", b";=")
 
     def written(side: bytes, reach: bytes, mac: int) -> bytes:
-        """A token, signed so."""
+        """Build a flow token from its parameter prefix, address and MAC."""
         return b"%b%b~%016x" % (side, reach.translate(WRITTEN), mac)
 
     def read(tokens: bytes, start: int, end: int) -> bytes:
-        """The place that stands there in a token."""
+        """Return the unescaped address between two offsets of a flow token."""
         return tokens[start:end].translate(READ)
 
 
@@ -46,12 +46,12 @@ WAY = re.compile(rb";(?:transport|flow)=[^;@]*(?=;|$)", re.IGNORECASE)
 
 
 def flow_token(signer: Signer, side: bytes, call_id: bytes, contact: bytes, reach: bytes) -> bytes:
-    """The parameter that says where whoever has this Contact is reached."""
+    """Return the signed URI parameter that maps `contact` to its real address `reach`."""
     return written(side, reach, mac_of(signer, call_id, contact, reach))
 
 
 def reach_in(signer: Signer, tokens: bytes, side: bytes, call_id: bytes, contact: bytes) -> bytes:
-    """Where the tokens of a Route say that this Contact is reached; nothing if they do not."""
+    """Return a Contact's real address from a Route's flow tokens; empty if none is valid."""
     at = find_text(tokens, side)
     while at >= 0:
         start = at + len(side)
@@ -68,13 +68,13 @@ def reach_in(signer: Signer, tokens: bytes, side: bytes, call_id: bytes, contact
 
 
 def mac_of(signer: Signer, call_id: bytes, contact: bytes, reach: bytes) -> int:
-    """The signature of a token."""
+    """Return the MAC of a flow token, over Call-ID, Contact host and port, and address."""
     p = contact
     size = len(contact)
     start = end = find_byte(p, 0, size, ord("@")) + 1
     while end < size and (48 <= p[end] <= 57 or p[end] == ord(".")):
         end += 1
-    if 0 < start < end < size and p[end] == ord(":"):  # an IPv4 address, as nearly always
+    if 0 < start < end < size and p[end] == ord(":"):  # fast path for an IPv4 address
         after = find_byte(p, end, size, ord(";"))
         port = scan_number(p, end + 1, after if after >= 0 else size, 65_535)
         if port > 0:
@@ -86,9 +86,10 @@ def mac_of(signer: Signer, call_id: bytes, contact: bytes, reach: bytes) -> int:
 def tell_caller(
     signer: Signer, route: bytes, response: Message, contact: bytes, reach: bytes
 ) -> tuple[tuple[int, bytes | None], ...]:
-    """How a response says where the callee is, in `route`, our Record-Route, if that is on top.
+    """Return the edit that adds the callee's flow token to our Record-Route in a response.
 
-    A proxy may give either side another Record-Route of its own (RFC 3261 §16.7 step 8).
+    It applies only if our entry `route` is on top. A proxy may give each party a different
+    Record-Route (RFC 3261 §16.7 step 8).
     """
     index = response.first_of(RECORD_ROUTE)
     if index < 0 or not contact:
@@ -105,10 +106,10 @@ def tell_caller(
 
 
 def contact_at(contact: bytes, reach: bytes) -> bytes:
-    """The Contact of a side that has moved behind its NAT since our Record-Route was made."""
+    """Return a Contact value that points to `reach`, for a party whose NAT mapping changed."""
     hostport, _, params = reach.partition(b";")
     host, _, port = hostport.rpartition(b":")
     uri = uri_with(parse_uri(contact), None, host, int(port))
-    if params:  # none may stand twice (RFC 3261 §19.1.1)
+    if params:  # a parameter must not occur twice (RFC 3261 §19.1.1)
         uri = WAY.sub(b"", uri) + b";" + params
     return b"<" + uri + b">"

@@ -1,8 +1,8 @@
-"""From and To of a call in which a policy has changed them, for all that comes later in it.
+"""Tokens that keep a policy's From and To changes consistent for the whole dialog.
 
-Each side goes on with the names that it has seen (RFC 3261 §12.2.1.1), so what one side sends is
-put right for the other. Both names travel in our Record-Route, sealed: the callee is not to read
-who has called it. So does the caller's Contact, where a gateway has got our name instead.
+Each party keeps using the values that it saw (RFC 3261 §12.2.1.1), so in-dialog requests are
+translated. Both versions travel in our Record-Route, encrypted so that the callee cannot read the
+original caller. So does the caller's Contact if a gateway got our host name instead.
 """
 
 from __future__ import annotations
@@ -19,20 +19,20 @@ CALLER_AT = b";caller-at="
 def names_token(
     signer: Signer, call_id: bytes, names: list[bytes], parameter: bytes = NAMES
 ) -> bytes:
-    """The parameter that carries these texts, which hold no NUL."""
+    """Return a Record-Route parameter that carries the NUL-free `names`, encrypted."""
     return parameter + sealed(signer, call_id, names)
 
 
 def names_in(
     signer: Signer, call_id: bytes, tokens: bytes, parameter: bytes = NAMES
 ) -> list[bytes]:
-    """The texts in the parameters of our Route; none where there are none, or false ones."""
+    """Decrypt the values of a token parameter in our Route; [] if it is missing or forged."""
     token = tokens.partition(parameter)[2].partition(b";")[0]
     return opened(signer, call_id, token)
 
 
 def contact_by(value: bytes, place: bytes) -> bytes:
-    """A Contact with the same user at another place: host, port and parameters."""
+    """Return a Contact value with the same user but `place` as host, port and parameters."""
     try:
         first = parse_contacts([value])[0]
     except BadMessage:

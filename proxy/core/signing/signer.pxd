@@ -4,24 +4,24 @@ from proxy.sip.message cimport Message
 from libc.string cimport memcmp, memcpy
 
 cdef inline unsigned long long eight_digits(unsigned long long n) noexcept:
-    """The eight hex digits of a 32-bit number as they lie in memory, the highest first."""
+    """Return the eight hex digits of a 32-bit number as a word, highest digit first in memory."""
     n = n >> 16 | (n & 0xFFFF) << 32
     n = (n >> 8 & 0x000000FF000000FFULL) | (n & 0x000000FF000000FFULL) << 16
     n = (n >> 4 & 0x000F000F000F000FULL) | (n & 0x000F000F000F000FULL) << 8
-    # ten and more, plus six, reach the bit of 16: "a" is 39 further than "0" + 10
+    # adding 6 to a digit of 10 or more sets bit 4; "a" is 39 above "0" + 10
     return n + 0x3030303030303030ULL + (
         (n + 0x0606060606060606ULL) >> 4 & 0x0101010101010101ULL
     ) * 39
 
 cdef inline void put_digits(unsigned char *room, unsigned long long number) noexcept:
-    """Sixteen hex digits."""
+    """Write a 64-bit number as sixteen hex digits."""
     cdef unsigned long long high = eight_digits(number >> 32)
     cdef unsigned long long low = eight_digits(number & 0xFFFFFFFFULL)
     memcpy(room, &high, 8)
     memcpy(room + 8, &low, 8)
 
 cdef inline bytes digits_of(unsigned long long number):
-    """The sixteen hex digits of a number."""
+    """Return a 64-bit number as sixteen hex digits."""
     cdef unsigned char digits[16]
     put_digits(digits, number)
     return digits[:16]
@@ -29,7 +29,7 @@ cdef inline bytes digits_of(unsigned long long number):
 cdef inline bint has_digits(
     const unsigned char *p, Py_ssize_t at, unsigned long long number
 ) noexcept:
-    """Whether a text has those from `at` on."""
+    """Return True if the sixteen characters at offset `at` are the hex digits of `number`."""
     cdef unsigned char digits[16]
     put_digits(digits, number)
     return memcmp(p + at, digits, 16) == 0
@@ -40,7 +40,7 @@ cdef bytes COOKIE
 cdef SipHash _hash
 
 cdef inline bytes branch_text(unsigned long long mac, unsigned long long suffix):
-    """A branch of ours."""
+    """Format a Via branch from its MAC and suffix."""
     cdef unsigned char text[39]
     memcpy(text, b"z9hG4bK", 7)
     put_digits(text + 7, mac)

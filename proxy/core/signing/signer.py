@@ -1,14 +1,13 @@
-"""Branches, route cookies and tags: everything we sign with the cluster's secret (R4).
+"""Via branches, Route cookies and tags, signed with the cluster secret (R4).
 
-A forwarded branch is
+The branch of a forwarded request is
 
     z9hG4bK <mac: 16 hex> <loop: 8 hex> <target: 8 hex>
 
-where `loop` hashes what decides the routing of the request (RFC 5393 §4.2), `target` the target
-the branch goes to, and `mac` everything that makes the incoming request this one: its branch,
-Call-ID, CSeq number, the host it came from, and the two other parts. The same request forwarded
-again, by a new worker or by another node, gets the same branch; a response whose mac is right has
-passed through us, and goes back to that host and to no other.
+`loop` hashes the fields that determine routing (RFC 5393 §4.2), and `target` the branch's target.
+`mac` covers the incoming branch, Call-ID, CSeq number, source host and the other two parts. Any
+worker or node therefore computes the same branch for the same request. A response with a valid MAC
+belongs to a request that we forwarded, and is sent only to that source host.
 """
 
 from __future__ import annotations
@@ -22,21 +21,21 @@ from proxy.sip.message import Message
 if not cython.compiled:
 
     def branch_text(mac: int, suffix: int) -> bytes:
-        """A branch of ours."""
+        """Format a Via branch from its MAC and suffix."""
         return BRANCH_COOKIE + b"%016x%016x" % (mac, suffix)
 
     def digits_of(number: int) -> bytes:
-        """The sixteen hex digits of a number."""
+        """Return a 64-bit number as sixteen hex digits."""
         return b"%016x" % number
 
     def has_digits(p: bytes, at: int, number: int) -> bool:
-        """Whether a text has those from `at` on."""
+        """Return True if the sixteen characters at offset `at` are the hex digits of `number`."""
         return p[at : at + 16] == b"%016x" % number
 
 
-# Compiled, a literal of more than 31 bits would be a Python number, and the mask a slow one.
+# When compiled, a literal of more than 31 bits would be a slow Python integer.
 LOW = 0xFFFFFFFF
-# What a signature is for, above the lengths of what is signed; a branch has neither of these bits.
+# Domain separation bits, placed above the length fields; a branch MAC has none of them.
 ROUTE_COOKIE = 1 << 62
 FLOW = 1 << 62 | 1 << 61
 NAMES = 2 << 62 | 1 << 61
@@ -48,30 +47,30 @@ _hash = SipHash()
 
 
 def hex_digits(value: int, width: int) -> bytes:
-    """The lowest `width` hex digits of a number; `width` is at most 16."""
+    """Return the lowest `width` hex digits of a number; `width` is at most 16."""
     return digits_of(value)[16 - width :]
 
 
 class Signer:
-    """Makes and checks branches, route cookies and tags under one secret of 16 bytes or more."""
+    """Creates and verifies branches, Route cookies and tags with a secret of 16 or more bytes."""
 
     def __init__(self, secret: bytes) -> None:
         if len(secret) < 16:
             raise ValueError("the secret has to have at least 16 bytes")
         self.key0 = siphash(0x627A6E6368, 1, 0, secret)
         self.key1 = siphash(0x627A6E6368, 2, 0, secret)
-        # for what only tells one thing from another, and never stands alone for a signature
+        # keys for hashes that only distinguish values and never authenticate on their own
         self.lean0 = siphash(0x627A6E6368, 3, 0, secret)
         self.lean1 = siphash(0x627A6E6368, 4, 0, secret)
-        # The messages of a call need the same again: names that we show for others (hiding), and
-        # what was sealed (seal.py).
+        # Caches for a call's later messages: masked Call-IDs and tags, and decrypted tokens.
         self.shown: dict[bytes, bytes] = {}
         self.opened: dict[bytes, tuple[bytes, list[bytes]]] = {}
 
     def loop_hash(self, request: Message, request_uri: bytes, routes: bytes) -> int:
-        """32 bits over what the routing decision depends on (RFC 5393 §4.2.1).
+        """Return a 32-bit hash of the fields that determine routing (RFC 5393 §4.2.1).
 
-        Not over the To tag: the ACK of a failed INVITE has one and must get its INVITE's branch.
+        The To tag is excluded, because the ACK for a failed INVITE has one and must get the
+        INVITE's branch.
         """
         made = _hash
         made.begin(self.lean0, self.lean1, True)
@@ -85,7 +84,7 @@ class Signer:
         return made.end() & LOW
 
     def aim_hash(self, uri: bytes, received: bytes, path: bytes, attempt: int) -> int:
-        """32 bits over where a branch goes; `path`: one contact behind two proxies (RFC 5626)."""
+        """Return a 32-bit hash of a branch's target; `path` separates flows (RFC 5626)."""
         made = _hash
         made.begin(self.lean1, self.lean0, True)
         made.add_number(attempt | len(uri) << 32)
@@ -97,20 +96,20 @@ class Signer:
         return made.end() & LOW
 
     def branch(self, request: Message, origin: bytes, loop: int, aim: int) -> bytes:
-        """The branch of `request`, from host `origin`, to where `aim` says.
+        """Return the Via branch for forwarding `request` from `origin` to the target hash `aim`.
 
-        ACK and CANCEL get that of their INVITE.
+        ACK and CANCEL get the same branch as their INVITE.
         """
         suffix = loop << 32 | aim
         return branch_text(self._mac(request.branch, origin, request, suffix), suffix)
 
     def is_ours(self, branch: bytes, next_branch: bytes, origin: bytes, response: Message) -> bool:
-        """Whether we made `branch` for the request that came from `origin` with `next_branch`."""
+        """Return True if we generated `branch` for a request from `origin` with `next_branch`."""
         if len(branch) != BRANCH_BYTES:
             return False
         try:
             suffix = int(branch[23:], 16)
-        except (ValueError, OverflowError):  # compiled, a minus sign gives the latter
+        except (ValueError, OverflowError):  # when compiled, a minus sign raises OverflowError
             return False
         return has_digits(branch, len(COOKIE), self._mac(next_branch, origin, response, suffix))
 
@@ -125,16 +124,16 @@ class Signer:
         return made.end()
 
     def route_cookie(self, call_id: bytes, caller_tag: bytes, did: bytes = b"") -> bytes:
-        """What our Record-Route carries, so that only members of the dialog may use it.
+        """Return the Record-Route cookie that lets only the dialog's parties use the route.
 
-        It vouches for the did beside it as well.
+        The cookie also authenticates the dialog ID `did`.
         """
         return digits_of(self._cookie(call_id, caller_tag, did))
 
     def is_cookie(
         self, data: bytes, at: int, call_id: bytes, caller_tag: bytes, did: bytes
     ) -> bool:
-        """Whether the sixteen characters from `at` on are that cookie."""
+        """Return True if the sixteen characters at offset `at` are the dialog's Route cookie."""
         return has_digits(data, at, self._cookie(call_id, caller_tag, did))
 
     def _cookie(self, call_id: bytes, caller_tag: bytes, did: bytes) -> int:
@@ -148,7 +147,7 @@ class Signer:
         return made.end()
 
     def flow_mac(self, call_id: bytes, host: bytes, port: int, reach: bytes) -> int:
-        """What vouches that in this call whoever says `host` and `port` is reached at `reach`."""
+        """Return the MAC that binds a Contact's host and port to the address `reach` in a call."""
         made = _hash
         made.begin(self.key0, self.key1, False)
         made.add_number(FLOW | port | len(call_id) << 16 | len(host) << 40)
@@ -158,7 +157,7 @@ class Signer:
         return made.end()
 
     def names_mac(self, call_id: bytes, names: bytes) -> int:
-        """What vouches for names that travel with a call, and makes them unreadable."""
+        """Return the MAC of a token's plaintext, which also selects its keystream."""
         made = _hash
         made.begin(self.key0, self.key1, False)
         made.add_number(NAMES | len(call_id) | len(names) << 24)
@@ -167,7 +166,7 @@ class Signer:
         return made.end()
 
     def names_key(self, mac: int, at: int) -> int:
-        """Eight of the bytes for that."""
+        """Return the eight keystream bytes with index `at` for a token's MAC."""
         made = _hash
         made.begin(self.key0, self.key1, False)
         made.add_number(NAMES_KEY | at)
@@ -175,9 +174,9 @@ class Signer:
         return made.end()
 
     def own_tag(self, request: Message) -> bytes:
-        """The To tag of an answer we gave without keeping state; an ACK brings it back.
+        """Return the To tag for a stateless response; an INVITE's ACK is recognised by it.
 
-        For other requests than INVITE nothing does, and it need only stay the same.
+        For other methods the tag only has to be stable across retransmissions.
         """
         made = _hash
         if request.data[request.start] != ord("I") and request.data[request.start] != ord("A"):
@@ -193,8 +192,8 @@ class Signer:
         return digits_of(made.end())
 
     def own_branch(self, request: bytes) -> bytes:
-        """The branch of a request of our own, `request` being what makes it this one.
+        """Return the Via branch of a locally generated request, derived from the ID `request`.
 
-        Whoever sends it again after a death sends what is to its receiver a retransmission.
+        A request that is resent after a crash thus looks like a retransmission.
         """
         return COOKIE + digits_of(siphash(self.key0, self.key1, OWN_BRANCH, request))

@@ -1,4 +1,4 @@
-"""Types of SipHash."""
+"""Cython declarations and inline helpers for SipHash."""
 
 cimport cython
 from libc.string cimport memcpy
@@ -9,20 +9,20 @@ cdef unsigned long long SIP0, SIP1, SIP2, SIP3
 cdef inline unsigned long long last_word(
     const unsigned char *p, Py_ssize_t start, Py_ssize_t size
 ) noexcept:
-    """What is left of p from `start` on, and in the highest byte how much was hashed."""
+    """Return the final word: the bytes of `p` from `start`, with the length in the top byte."""
     cdef unsigned long long word = 0
-    if size >= 8:  # from the eight last bytes; in two steps, for 64 at once would be undefined
+    if size >= 8:  # load the last eight bytes; shift twice, because a shift by 64 is undefined
         word = word_at(p, size - 8) >> 1 >> (63 - 8 * (size - start))
     else:
-        memcpy(&word, p, size)  # little-endian, as all of this is
+        memcpy(&word, p, size)  # assumes little-endian, like the whole module
     return word | <unsigned long long>((size + 8) & 0xFF) << 56
 
 cdef inline unsigned long long rotated(unsigned long long number, int bits) noexcept:
-    """A 64-bit number rotated to the left."""
+    """Rotate a 64-bit number left by `bits`."""
     return number << bits | number >> (64 - bits)
 
 cdef inline void mix(unsigned long long *v) noexcept:
-    """SipRound."""
+    """Apply one SipRound to the state `v`."""
     v[0] += v[1]
     v[1] = rotated(v[1], 13) ^ v[0]
     v[0] = rotated(v[0], 32)
@@ -35,7 +35,7 @@ cdef inline void mix(unsigned long long *v) noexcept:
     v[2] = rotated(v[2], 32)
 
 cdef inline void take_in(unsigned long long *v, unsigned long long word, bint lean) noexcept:
-    """Eight more bytes."""
+    """Absorb one 64-bit word into the state `v`."""
     v[3] ^= word
     mix(v)
     if not lean:

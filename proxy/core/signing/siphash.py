@@ -1,7 +1,7 @@
-"""SipHash (Aumasson, Bernstein 2012) over several texts, none of which is copied to be hashed.
+"""SipHash (Aumasson, Bernstein 2012) over several byte strings, without copying them.
 
-Each text is taken in with its length's lowest byte behind it, as SipHash ends what it hashes. Where
-that leaves open which text a byte belongs to, whoever hashes takes in the lengths first.
+Each string is followed by the lowest byte of its length, as in SipHash's final block. Where string
+boundaries would still be ambiguous, the calling code hashes the lengths first.
 """
 
 from __future__ import annotations
@@ -12,19 +12,19 @@ if not cython.compiled:
     from proxy.sip.grammar import word_at
 
     def last_word(p: bytes, start: int, size: int) -> int:
-        """What is left of p from `start` on, and in the highest byte how much was hashed."""
+        """Return the final word: the bytes of `p` from `start`, with the length in the top byte."""
         return int.from_bytes(p[start:size], "little") | ((size + 8) & 0xFF) << 56
 
     def wrapped(number: int) -> int:
-        """The lowest 64 bits: all that a C number has."""
+        """Truncate a number to 64 bits, as C arithmetic does."""
         return number & 0xFFFFFFFFFFFFFFFF
 
     def rotated(number: int, bits: int) -> int:
-        """A 64-bit number rotated to the left."""
+        """Rotate a 64-bit number left by `bits`."""
         return wrapped(number << bits) | number >> (64 - bits)
 
     def mix(v: list[int]) -> None:
-        """SipRound."""
+        """Apply one SipRound to the state `v`."""
         v[0] = wrapped(v[0] + v[1])
         v[1] = rotated(v[1], 13) ^ v[0]
         v[0] = rotated(v[0], 32)
@@ -37,7 +37,7 @@ if not cython.compiled:
         v[2] = rotated(v[2], 32)
 
     def take_in(v: list[int], word: int, lean: bool) -> None:
-        """Eight more bytes."""
+        """Absorb one 64-bit word into the state `v`."""
         v[3] ^= word
         mix(v)
         if not lean:
@@ -45,7 +45,7 @@ if not cython.compiled:
         v[0] ^= word
 
 
-# Compiled, a literal of more than 31 bits would be a Python number.
+# When compiled, a literal of more than 31 bits would be a Python integer.
 SIP0 = 0x736F6D6570736575
 SIP1 = 0x646F72616E646F6D
 SIP2 = 0x6C7967656E657261
@@ -53,7 +53,7 @@ SIP3 = 0x7465646279746573
 
 
 class SipHash:
-    """A hash in the making; a module keeps one and uses it again."""
+    """An incremental SipHash state; each module keeps one instance and reuses it."""
 
     def __init__(self) -> None:
         if not cython.compiled:
@@ -61,7 +61,7 @@ class SipHash:
         self.begin(0, 0, False)
 
     def begin(self, key0: int, key1: int, lean: bool) -> int:
-        """A new one: SipHash-2-4, or (`lean`) 1-3, for what is not to prove anything to anybody."""
+        """Start a new hash: SipHash-2-4, or with `lean` the faster 1-3, which is not for MACs."""
         v = self.state
         v[0] = key0 ^ SIP0
         v[1] = key1 ^ SIP1
@@ -71,12 +71,12 @@ class SipHash:
         return 0
 
     def add_number(self, number: int) -> int:
-        """A 64-bit number."""
+        """Add a 64-bit number to the hash."""
         take_in(self.state, number, self.lean)
         return 0
 
     def add(self, text: bytes) -> int:
-        """A text."""
+        """Add a byte string to the hash."""
         state = self.state
         v = [state[0], state[1], state[2], state[3]]
         p = text
@@ -93,7 +93,7 @@ class SipHash:
         return 0
 
     def end(self) -> int:
-        """The hash."""
+        """Finalise the hash and return its 64-bit value."""
         v = self.state
         v[2] ^= 0xFF
         mix(v)
@@ -108,7 +108,7 @@ _hash = SipHash()
 
 
 def siphash(key0: int, key1: int, number: int, data: bytes) -> int:
-    """SipHash-2-4 of `number` as eight bytes, the lowest first, and `data` behind them."""
+    """Return SipHash-2-4 of `number` as eight little-endian bytes, followed by `data`."""
     _hash.begin(key0, key1, False)
     _hash.add_number(number)
     _hash.add(data)

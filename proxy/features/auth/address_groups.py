@@ -1,8 +1,7 @@
-"""Groups of addresses: the `address` table and OpenSIPS' permissions functions over it.
+"""IP address groups: the `address` table, as used by the OpenSIPS permissions module.
 
-An entry is found by longest prefix, so that one host may be taken out of a group's network. What
-OpenSIPS leaves to the order of rows is decided here: the longer prefix first, then the row that
-came first.
+Entries match by longest prefix, so a single host can be excluded from a group's network. OpenSIPS
+depends on row order alone; here the longer prefix wins, then the earlier row.
 """
 
 from __future__ import annotations
@@ -21,7 +20,7 @@ ANY_PORT = 0
 ANY_PROTO = "any"
 _PROTOCOLS = frozenset({"any", "udp", "tcp", "tls", "sctp", "ws", "wss"})
 ROWS_AT_ONCE = 200  # some milliseconds
-TOLD = 20  # rows that are named one by one
+TOLD = 20  # at most this many invalid rows are reported individually
 
 Row = Sequence[bytes | None]
 
@@ -39,12 +38,12 @@ class AddressRow(NamedTuple):
 
 
 class AddressGroups(Feature):
-    """All entries, by prefix."""
+    """The entries of the `address` table, indexed by network prefix."""
 
     def __init__(self) -> None:
         self.entries: list[AddressRow] = []
         self.bad_rows = 0
-        self.mistakes: list[str] = []  # what is wrong with the first of those
+        self.mistakes: list[str] = []  # error messages for the first invalid rows
         # (version, prefix length) -> network number -> entries; longest prefixes first
         self._prefixes: list[tuple[int, int, dict[int, list[AddressRow]]]] = []
 
@@ -53,12 +52,15 @@ class AddressGroups(Feature):
         return self.group_of(address.host.decode(), address.port) >= 0
 
     def replace(self, rows: Iterable[Row]) -> None:
-        """Rows of grp, ip, mask, port, proto, pattern, context_info; unusable ones are counted."""
+        """Replace all entries with `rows`, counting and skipping invalid rows.
+
+        The columns are grp, ip, mask, port, proto, pattern and context_info.
+        """
         for _ in self.replacing(rows):
             pass
 
     def replacing(self, rows: Iterable[Row]) -> Iterator[None]:
-        """The same in small steps; until the last one the old rows hold."""
+        """Replace all entries incrementally; the old entries apply until the last step."""
         prefixes: dict[tuple[int, int], dict[int, list[AddressRow]]] = {}
         entries: list[AddressRow] = []
         bad = 0
@@ -85,7 +87,7 @@ class AddressGroups(Feature):
     def check(
         self, group: int, ip: str, port: int = ANY_PORT, proto: str = ANY_PROTO, pattern: str = ""
     ) -> AddressRow | None:
-        """The entry of a group that an address is in; 0 stands for any group and any port."""
+        """Return the group's entry that matches an address, or None. Group or port 0 means any."""
         for entry in self._matching(ip):
             if (
                 (group in (ANY_GROUP, entry.group) or entry.group == ANY_GROUP)
@@ -97,7 +99,7 @@ class AddressGroups(Feature):
         return None
 
     def group_of(self, ip: str, port: int) -> int:
-        """The group of the entry with the longest prefix; -1 when there is none."""
+        """Return the group of the longest-prefix entry that matches an address, or -1."""
         for entry in self._matching(ip):
             if entry.port in (ANY_PORT, port):
                 return entry.group
@@ -118,7 +120,7 @@ class AddressGroups(Feature):
 
 
 def _number(text: str) -> tuple[int, int, int]:
-    """Version, number and bits of an address; one that is IPv4 in IPv6 counts as IPv4."""
+    """Return an address's IP version, integer value and bit length. IPv4-mapped is IPv4."""
     address = ip_address(text)
     if not isinstance(address, IPv4Address) and address.ipv4_mapped is not None:
         address = address.ipv4_mapped
@@ -126,17 +128,17 @@ def _number(text: str) -> tuple[int, int, int]:
 
 
 def entry_of(row: Row) -> tuple[AddressRow, int, int]:
-    """An entry, the version of its network, and the network's number without the host bits.
+    """Parse a table row into (entry, IP version, network number without the host bits).
 
-    ValueError says what is wrong with the row.
+    Raises ValueError with a description if the row is invalid.
     """
     texts = [(value or b"").decode("utf-8", "backslashreplace").strip() for value in row]
     ip, slash, _ = texts[1].partition("/")
     try:
         version, number, bits = _number(ip)
-        if slash:  # a network in one column: the other has what OpenSIPS puts there by itself
+        if slash:  # CIDR notation in `ip`: the mask column may just hold the OpenSIPS default
             prefix = ip_network(texts[1], strict=False).prefixlen
-            if prefix > bits:  # IPv4 in IPv6, with the 96 bits before it
+            if prefix > bits:  # IPv4-mapped IPv6: the prefix includes 96 leading bits
                 prefix = ip_network(f"0.0.0.0/{prefix - 96}").prefixlen
     except ValueError:
         raise ValueError(f"{texts[1]!r} is no address: write 192.0.2.0 and a mask") from None

@@ -1,9 +1,9 @@
-"""Who is asking? Digest authentication as a step of the policy (RFC 3261 §22, RFC 7616, RFC 8760).
+"""Digest authentication for the routing policy (RFC 3261 §22, RFC 7616, RFC 8760).
 
-`authorize` is the whole of it: read the credentials, judge the nonce without any memory, look the
-user up, compare, count the use of the nonce, and see that the user owns the address. Nobody learns
-from an answer, or from how long it took, whether a user exists: a user who is not there has the
-HA1s of nobody, and the same hashes are computed.
+`authorize` runs all steps: parse the credentials, validate the nonce statelessly, look up the user,
+verify the response, record the nonce use, and check that the user owns the address. Neither the
+response nor its timing reveals whether a user exists: an unknown user gets dummy HA1 values, and
+the same hashes are computed.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ MD5_ALONE = re.compile(rb"baresip v([0-2]|3\.(\d|1[01]))\.|PJSUA v([01]\.|2\.(\d
 
 
 class AuthenticationRules:
-    """What an operator decides about authentication."""
+    """The configuration of digest authentication."""
 
     def __init__(
         self,
@@ -79,7 +79,7 @@ class AuthenticationRules:
 
 
 class Authentication(Feature):
-    """What one worker needs to authenticate."""
+    """One worker's digest authentication state: settings, nonces and user lookup."""
 
     def __init__(
         self, rules: AuthenticationRules, nonces: Nonces, used: NonceTable, user_lookup: UserLookup
@@ -89,8 +89,8 @@ class Authentication(Feature):
         self.used = used
         self.user_lookup = user_lookup
         self.verifier = Verifier()
-        self.usual: Any = None  # the short way of usual_digest.pyx
-        self.offered = rules.algorithms  # those for which any user has a hash
+        self.usual: Any = None  # the compiled fast path (`UsualDigest`), created on first use
+        self.offered = rules.algorithms  # the algorithms for which at least one user has an HA1
 
     def serves_realm(self, realm: bytes) -> bool:
         """Return True for the configured realm."""
@@ -111,17 +111,17 @@ class Authentication(Feature):
     # -- realm, credentials, challenge ----------------------------------------------------------
 
     def realm_of(self, request: ServerRequest, uri: Uri) -> bytes:
-        """The realm of a request about this address: the configured one, else its domain."""
+        """Return the realm for a URI: the configured realm, else the URI's domain."""
         if self.rules.realm:
             return self.rules.realm
         domains = request.worker.identity.domains
-        # Where the domain tells no users apart, invented subdomains must not fill the cache.
+        # Without `use_domain`, forged subdomains must not fill the cache.
         if not self.rules.use_domain and uri.host not in domains.served:
             return self.rules.default_realm
         return domains.home_of(uri.host) or self.rules.default_realm
 
     def domain_of(self, request: ServerRequest, uri: Uri, realm: bytes) -> bytes:
-        """The domain that the user of an address has in the database."""
+        """Return the domain under which the URI's user is stored in the database."""
         domains = request.worker.registrar.rules.domains
         if realm == uri.host or (not self.rules.use_domain and uri.host not in domains.served):
             return realm
@@ -130,28 +130,28 @@ class Authentication(Feature):
     def given(
         self, request: ServerRequest, header: int, realm: bytes, uri: Uri
     ) -> Credentials | None:
-        """The credentials of a request, under its realm or the one that version 0.1.0 had."""
+        """Return the request's credentials for `realm`, or for the legacy 0.1.0 realm, or None."""
         found = self.credentials(request, header, realm)
         if found is None and uri.host != realm and self.was_realm(request, uri, realm):
             found = self.credentials(request, header, uri.host)
         return found
 
     def was_realm(self, request: ServerRequest, uri: Uri, realm: bytes) -> bool:
-        """Whether a host of ours stands for `realm`, and was a realm itself in version 0.1.0.
+        """Return True if the URI's host is a local alias of `realm` and was a realm in 0.1.0.
 
-        Who had registered at an address of ours has hashes for that, as if it were a domain. No
-        other host will do: a user is at home in the realm that they have signed for.
+        Users who registered at a local IP address have HA1 values with that address as the realm.
+        No other host is accepted, because a user belongs to the realm of their credentials.
         """
         if self.rules.realm or uri.host not in request.worker.identity.domains.homes:
             return False
         return self.realm_of(request, uri) == realm
 
     def realm_about(self, request: ServerRequest, www: bool) -> bytes:
-        """The realm of the To (as a registrar) or From address."""
+        """Return the realm of the To URI if `www` (registrar), else that of the caller's URI."""
         return self.realm_of(request, address_asked(request, www))
 
     def credentials(self, request: ServerRequest, header: int, realm: bytes) -> Credentials | None:
-        """The credentials for our realm under the strongest algorithm of ours (§22.3)."""
+        """Return the credentials for `realm` with the strongest enabled algorithm (§22.3)."""
         message = request.message
         best: Credentials | None = None
         algorithms = self.rules.algorithms
@@ -175,9 +175,9 @@ class Authentication(Feature):
     def challenge(
         self, request: ServerRequest, www: bool, realm: bytes, stale: bool, below: int = 0
     ) -> None:
-        """Answer 401 or 407 with a header for each algorithm, the strongest first (RFC 8760).
+        """Reply 401 or 407 with one challenge per algorithm, strongest first (RFC 8760).
 
-        With `below` only those are offered that are weaker than this one.
+        If `below` is set, only weaker algorithms than that one are offered.
         """
         name = b"WWW-Authenticate: " if www else b"Proxy-Authenticate: "
         lines = b""
@@ -194,11 +194,11 @@ class Authentication(Feature):
 
     @property
     def asks_policy(self) -> bool:
-        """Whether the policy finds the passwords; it gives all hashes."""
+        """True if the policy's `find_password` supplies passwords, so all HA1 types exist."""
         return self.user_lookup.worker.features[Toolbox].find_password is not None
 
     def offer(self, hashes: tuple[bool, bool, bool]) -> None:
-        """Offer only algorithms for which some user has a hash, by the numbers of HASHES."""
+        """Offer only algorithms for which some user has an HA1; `hashes` is indexed like HASHES."""
         if self.rules.calculate_ha1 or self.asks_policy:
             return
         self.offered = (
@@ -209,9 +209,10 @@ class Authentication(Feature):
     def ask_again(
         self, request: ServerRequest, given: Credentials, www: bool, realm: bytes
     ) -> None:
-        """Whoever has not shown a password by one hash may have another: tables lack some.
+        """Challenge again after a failure, with weaker algorithms if there are any.
 
-        Strangers are told the same, so that nobody learns who has which.
+        The user may only have an HA1 for a weaker algorithm. Unknown users get the same challenge,
+        so it does not reveal which user has which HA1.
         """
         weaker = [each for each in self.offered if HASH_OF[each] < HASH_OF[given.algorithm]]
         if weaker:
@@ -221,10 +222,10 @@ class Authentication(Feature):
         again = given.realm == realm != uri.host and self.was_realm(request, uri, realm)
         self.challenge(request, www, uri.host if again else realm, again)
 
-    # -- the steps of a decision ----------------------------------------------------------------
+    # -- authentication steps -------------------------------------------------------------------
 
     def is_usable(self, request: ServerRequest, given: Credentials) -> bool:
-        """Whether credentials are of a form that was asked for, and for this request."""
+        """Return True if the credentials use an offered qop and match the Request-URI."""
         if given.qop == 0:
             if not self.rules.allow_rfc2069 or given.algorithm not in (1, 3, 5):
                 return False
@@ -237,10 +238,11 @@ class Authentication(Feature):
         return False
 
     def is_same(self, request: ServerRequest, signed: bytes) -> bool:
-        """Whether a phone has signed the Request-URI: many leave out its port and parameters.
+        """Return True if the digest `uri` matches the Request-URI, ignoring port and parameters.
 
-        Nobody can be called, or registered with, for it that the phone has not meant. In a hidden
-        call it has seen an address of ours for the Contact of the other side.
+        Many phones omit those. The match never permits a callee or registrar that the phone did not
+        intend. With topology hiding, the phone saw a local address instead of the other party's
+        Contact.
         """
         asked = parse_uri(request.message.request_uri)
         try:
@@ -259,9 +261,10 @@ class Authentication(Feature):
         )
 
     def issued_ms(self, given: Credentials, realm: bytes, source: bytes) -> int:
-        """When we gave somebody the nonce; 0: it is none of ours.
+        """Return the time when the credentials' nonce was issued, or 0 if we did not issue it.
 
-        A phone that knows nothing of algorithms answers the first challenge, and by MD5.
+        All algorithms are tried, because a phone without algorithm support uses the nonce of the
+        first challenge with MD5.
         """
         found = self.nonces.issued_ms(given.nonce, realm, given.algorithm, source)
         for algorithm in self.rules.algorithms if found == 0 else ():
@@ -269,7 +272,7 @@ class Authentication(Feature):
         return found
 
     def matches(self, request: ServerRequest, given: Credentials, answer: CachedAnswer) -> bool:
-        """Whether the response proves the password; as much work for those who do not exist."""
+        """Return True if the digest response is correct. Unknown users take the same time."""
         kind = HASH_OF[given.algorithm]
         record = answer.body if answer.state == FOUND else b""
         method = request.method.encode()
@@ -281,7 +284,7 @@ class Authentication(Feature):
         return right and answer.state == FOUND
 
     def kept(self, given: Credentials, domain: bytes) -> CachedAnswer:
-        """What is cached of the user whom credentials name: the answer at which `user_of` ends."""
+        """Return the cached result for the credentials' user, trying the queries of `user_of`."""
         question = self.question(given.username, given.realm, domain)
         tried = 0
         while True:
@@ -293,12 +296,12 @@ class Authentication(Feature):
             question = other
 
     def may_be_new(self, given: Credentials, domain: bytes) -> bool:
-        """Whether the database may have a password that we do not know yet, or a user."""
+        """Return True if the database should be queried again for a new password or user."""
         answer = self.kept(given, domain)
         return not self.lacks(answer, given) and self.user_lookup.may_ask_anew(answer)
 
     def lacks(self, answer: CachedAnswer, given: Credentials) -> bool:
-        """Whether a user has another hash than a phone has tried: it is offered that one next."""
+        """Return True if the user has no HA1 for the algorithm tried, but one for a weaker one."""
         tried = HASH_OF[given.algorithm]
         if answer.state != FOUND or has_ha1(answer.body, tried):
             return False
@@ -306,7 +309,10 @@ class Authentication(Feature):
         return any(kind < tried and has_ha1(answer.body, kind) for kind in kinds)
 
     def tell_wrong(self, request: ServerRequest, given: Credentials, domain: bytes) -> None:
-        """Let the operator know who guesses; see docs/authentication.md#who-guesses-passwords."""
+        """Log a failed authentication and count it towards a ban.
+
+        See docs/authentication.md#who-guesses-passwords.
+        """
         answer = self.kept(given, domain)
         request.refuser = PASSWORD
         if not self.lacks(answer, given):
@@ -322,10 +328,10 @@ class Authentication(Feature):
             )
 
     def use_nonce(self, request: ServerRequest, given: Credentials, issued_ms: int) -> int:
-        """Count one use of a nonce: 1, or 0 for a replay, or -1 while that cannot be told."""
+        """Record one use of a nonce. Return 1 if accepted, 0 for a replay, -1 on lock timeout."""
         worker = request.worker
         if not self.nonces.counts(given.nonce):
-            return 0  # the node that does is out of reach, or the phone has another connection
+            return 0  # the issuing node is unreachable, or the phone has a new connection
         twin = self.nonces.twin(request.message.data, request.source.hostport)
         nc = given.nc if given.nc else 1
         try:
@@ -340,10 +346,10 @@ class Authentication(Feature):
     def other_question(
         self, given: Credentials, domain: bytes, tried: int
     ) -> SubscriberQuestion | None:
-        """What to ask when the usual question has found nobody; None: there is nobody.
+        """Return the next subscriber query after `tried` misses, or None if none is left.
 
-        Under a realm for several domains each may have users of its own; and a name may be written
-        with its domain, which some phones hash and others do not.
+        When several domains share a realm, each may have its own users. A username may also include
+        the domain, which some phones include in the HA1 and others do not.
         """
         name, realm = given.username, given.realm
         if tried == 1 and domain != realm:
@@ -356,7 +362,7 @@ class Authentication(Feature):
     def question(
         self, name: bytes, realm: bytes, domain: bytes, full_name: bytes = b""
     ) -> SubscriberQuestion:
-        """What to ask about one user."""
+        """Build the database query for one subscriber."""
         rules = self.rules
         return SubscriberQuestion(
             name,
@@ -368,7 +374,7 @@ class Authentication(Feature):
         )
 
     def consume(self, request: ServerRequest, realm: bytes) -> None:
-        """Take our credentials off what will be relayed: nobody behind us needs them (§22.3)."""
+        """Remove the credentials for our realm from the request to be forwarded (§22.3)."""
         message = request.message
         for header in (AUTHORIZATION, PROXY_AUTHORIZATION):
             index = message.first_of(header)
@@ -378,30 +384,33 @@ class Authentication(Feature):
                     request.relaying.amended().edit(index, None)
                 index = message.next_of(index)
 
-    # -- who may be who -------------------------------------------------------------------------
+    # -- address ownership ----------------------------------------------------------------------
 
     def is_at_home(self, request: ServerRequest, user: User, uri: Uri) -> bool:
-        """Whether an address is in the user's own domain, or in one that shares its realm."""
+        """Return True if a URI is in the user's domain, or in a domain with the same realm."""
         if uri.host == user.realm:
             return True
         ours = request.worker.registrar.rules.domains.home_of(uri.host) is not None
         return ours and self.realm_of(request, uri) == user.realm
 
     def is_own(self, request: ServerRequest, user: User, uri: Uri) -> bool:
-        """Whether an address is the user's by its spelling alone."""
+        """Return True if a URI has the user's own name and domain (no alias lookup)."""
         return spells(uri.user, user.name) and self.is_at_home(request, user, uri)
 
     async def owns(self, request: ServerRequest, user: User, uri: Uri) -> bool | None:
-        """Whether another address is the user's, by `dbaliases` or `uri`; None: nobody can tell."""
+        """Return whether `dbaliases` or `uri` assigns a URI to the user; None if a lookup
+        failed.
+        """
         alias = await self.user_lookup.find(AliasQuestion(unescape_user(uri.user), uri.host))
         if alias is not None and alias.state == FOUND:
             name, _, domain = alias.body.partition(b"\0")
-            # The realm may be the domain of a namesake, if domains tell users apart.
+            # With `use_domain`, the realm may be the domain of another user with the same name.
             same = domain == user.domain or (domain == user.realm and not self.rules.use_domain)
             if name == user.name and same:
                 return True
         if not uri.user or not self.is_at_home(request, user, uri):
-            return False  # a domain is nobody's, and another domain's names are not in `uri`
+            # no user owns a bare domain, and the `uri` table has no names of other domains
+            return False
         uris = await self.user_lookup.find(UrisQuestion(user.name, user.domain))
         if uris is not None and unescape_user(uri.user) in uris.body.split(b"\0"):
             return True
@@ -409,13 +418,13 @@ class Authentication(Feature):
 
 
 def knows_md5_alone(message: Message) -> bool:
-    """Whether a phone gives up at other algorithms, though MD5 is offered as well."""
+    """Return True if the User-Agent is known to fail when offered any algorithm besides MD5."""
     agents = message.named(b"User-Agent")
     return len(agents) > 0 and MD5_ALONE.match(agents[0]) is not None
 
 
 def spells(user: bytes, name: bytes) -> bool:
-    """Whether the user part of a URI stands for a name, by whatever escapes (RFC 3261 §19.1.4)."""
+    """Return True if a URI's user part equals `name`, ignoring escaping (RFC 3261 §19.1.4)."""
     plain = unescape_user(user)
     if plain == name and b"%" not in name:
         return True
@@ -423,7 +432,7 @@ def spells(user: bytes, name: bytes) -> bool:
 
 
 def address_asked(request: ServerRequest, www: bool) -> Uri:
-    """The address that has to be the user's: To for a registrar, who calls for a proxy."""
+    """Return the URI that the user must own: To for a registrar, the caller's for a proxy."""
     message = request.message
     if www:
         return parse_uri(message.to_addr.uri)
@@ -433,9 +442,9 @@ def address_asked(request: ServerRequest, www: bool) -> Uri:
 def ask(
     request: ServerRequest, auth: Authentication, www: bool, realm: bytes, uri: Uri, ours: bool
 ) -> None:
-    """Ask for a password, unless none would help: `ours` is for addresses of our domains alone."""
+    """Send a challenge, or 404 if `ours` is set and the URI's domain is not local."""
     if ours and request.worker.registrar.rules.domains.home_of(uri.host) is None:
-        request.refuse(404)  # a phone would call its password wrong
+        request.refuse(404)  # after a challenge, the phone would report a wrong password
     else:
         auth.challenge(request, www, realm, False)
 
@@ -443,10 +452,10 @@ def ask(
 async def authorize(
     request: ServerRequest, auth: Authentication, realm: bytes | None, www: bool, own: bool
 ) -> User | None:
-    """Who sent the request; None when it has been answered instead (401, 407, 403, 503)."""
+    """Authenticate a request and return its user, or None after replying 401, 407, 403 or 503."""
     worker = request.worker
     uri = address_asked(request, www)
-    domain = realm or b""  # whose users are meant: a policy that names a realm means those of that
+    domain = realm or b""  # a realm named by the policy is also the domain of its users
     realm = realm or auth.realm_of(request, uri)
     header = AUTHORIZATION if www else PROXY_AUTHORIZATION
     given = auth.given(request, header, realm, uri)
@@ -480,7 +489,7 @@ async def authorize(
         worker.counters.add(AUTH_REPLAYS, 1)
         auth.challenge(request, www, realm, True)
         return None
-    named = www or not is_nobody(uri)  # who withholds its number has no name to own
+    named = www or not is_nobody(uri)  # an anonymous caller has no address to own
     foreign = own and named and not auth.is_own(request, user, uri)
     if foreign and not await has_name(request, auth, user, uri):
         return None
@@ -491,16 +500,17 @@ async def authorize(
 
 
 def is_settled(request: ServerRequest) -> bool:
-    """Whether it has been answered, or is with another worker."""
+    """Return True if the request has a final response or was handed to another worker."""
     return request.answered > 0 or request.dropped
 
 
 async def user_of(
     request: ServerRequest, auth: Authentication, given: Credentials, domain: bytes, anew: bool
 ) -> User | None:
-    """Whose password that is, by what is cached or (`anew`) by what the database says now.
+    """Return the user whose password matches the credentials, or None.
 
-    None as well where nobody can tell, or another worker has to: the request is answered then.
+    `refresh` bypasses the cache. None is also returned if the database is unavailable (503 is sent)
+    or the request was handed to another worker.
     """
     realm = given.realm
     question: SubscriberQuestion | None = auth.question(given.username, realm, domain)
@@ -523,7 +533,7 @@ async def user_of(
 
 
 async def has_name(request: ServerRequest, auth: Authentication, user: User, uri: Uri) -> bool:
-    """Whether an address that is spelled otherwise is the user's; else it has been answered."""
+    """Return True if the URI is an alias of the user; otherwise reject the request."""
     if not request.hold():
         return False
     owner = await auth.owns(request, user, uri)
@@ -537,7 +547,7 @@ async def has_name(request: ServerRequest, auth: Authentication, user: User, uri
 
 
 def unavailable(request: ServerRequest) -> None:
-    """Nobody can tell: come back later, and keep your password."""
+    """Reply 503 with Retry-After, so that the phone does not treat its password as wrong."""
     request.worker.counters.add(AUTH_UNAVAILABLE, 1)
     request.refuser = DATABASE
     request.refuse(503, RETRY_AFTER)

@@ -1,4 +1,4 @@
-"""Types of the short way of digest."""
+"""Cython declarations for the digest authentication fast path."""
 
 cimport cython
 
@@ -11,11 +11,11 @@ from proxy.sip.grammar cimport Bytes
 from proxy.sip.message cimport Message
 
 cdef enum:
-    # parameters, by their place in `Parameters`
+    # digest parameters, as indexes into `Parameters`
     USERNAME, REALM, NONCE, URI, RESPONSE, ALGORITHM, CNONCE, QOP, NC, KNOWN
-    LONGEST = 200  # of a parameter, so that all fit into the room for a hash
-    SHORTEST = 4  # with name and value: so much less is read behind the end
-    # a cached password: state, two times, which hashes there are, MD5 and SHA-256
+    LONGEST = 200  # maximum parameter length, so that all of them fit into the hash buffer
+    SHORTEST = 4  # minimum length of name plus value; limits reading past the end
+    # cached subscriber record: state, two timestamps, presence bitmap, MD5 and SHA-256 HA1
     RECORD_BYTES = 90
     HASHES_AT = 9
     MD5_AT = 10
@@ -28,13 +28,13 @@ cdef struct Parameters:
 
 @cython.final
 cdef class UsualDigest:
-    cdef frozenset served  # the domains when `home` was found among them
+    cdef frozenset served  # the served domains at the time `home` was found among them
     cdef bytes home
-    cdef bytes uri  # of the last REGISTER; what is signed of it, as its hash
+    cdef bytes uri  # digest URI of the last REGISTER; its HA2 is cached in `target`
     cdef int hashed_by
     cdef unsigned char target[64]
     cdef bint applies
-    cdef bint offers[4]  # by the number of an algorithm
+    cdef bint offers[4]  # indexed by algorithm number
 
     cdef User user_of(self, ServerRequest request, Authentication auth)
     cdef int usable(self, Message message, Parameters *found) except -1

@@ -1,10 +1,9 @@
-"""The credentials of an ordinary REGISTER, judged where they lie in the datagram.
+"""Fast path that verifies the credentials of a typical REGISTER in place in the datagram.
 
-Nearly all phones answer a challenge alike: one Authorization with `qop=auth`, MD5 or SHA-256, the
-Request-URI as `uri`, and To with the address of the user who signs. `usual_user` reads exactly that
-and cuts out nothing but the key of the cached password. Whatever else it meets, it gives up before
-it has changed anything, and `authorize` in authentication.py, which knows every rule, begins anew.
-A user who does not exist costs as much here as a wrong password.
+Nearly all phones respond to a challenge alike: one Authorization header with `qop=auth`, MD5 or
+SHA-256, the Request-URI as `uri`, and the user's own address in To. `usual_user` handles exactly
+that case and copies only the cache key. In any other case it stops without side effects, and
+`authorize` starts over. An unknown user takes as long as a wrong password.
 """
 
 cimport cython
@@ -49,7 +48,7 @@ cdef inline bint is_text(Bytes p, int at, int size, const char *text, int length
 
 
 cdef inline bint begins(Bytes p, int *at, const char *name, int size) noexcept:
-    """Whether this stands there; then on to what follows."""
+    """If `name` is at the current offset, skip past it and return True."""
     if memcmp(p + at[0], name, size) != 0:
         return False
     at[0] += size
@@ -57,7 +56,7 @@ cdef inline bint begins(Bytes p, int *at, const char *name, int size) noexcept:
 
 
 cdef inline int place_at(Bytes p, int *at) noexcept:
-    """Which parameter begins there, as phones write it, then on to its value; -1: another one."""
+    """Return the index of the digest parameter at the offset and skip to its value, or -1."""
     cdef int first = p[at[0]]
     if first == c"u":
         if begins(p, at, b"username=", 9):
@@ -79,10 +78,10 @@ cdef inline int place_at(Bytes p, int *at) noexcept:
 
 
 cdef bint read_parameters(Bytes p, int at, int end, Parameters *found) noexcept:
-    """Whether these are the nine usual parameters, each once.
+    """Parse the credentials; return True if each of the nine usual parameters occurs once.
 
-    A quoted one ends at the next quote: where that is escaped, the value ends in a backslash, and
-    none of the nine can have one.
+    A quoted value ends at the next quote. If that quote is escaped, the value ends in a backslash,
+    which none of the nine parameters may contain.
     """
     cdef int place, start, stop
     cdef int seen = 0
@@ -114,7 +113,7 @@ cdef bint read_parameters(Bytes p, int at, int end, Parameters *found) noexcept:
 
 
 cdef bint is_plain(Bytes p, int at, int size) noexcept:
-    """Whether a text is visible ASCII without an escape."""
+    """Return True if the text is visible ASCII without escapes or quotes."""
     cdef int i
     for i in range(at, at + size):
         if p[i] <= 32 or p[i] >= 127 or p[i] == c"%" or p[i] == c"\\" or p[i] == c'"':
@@ -123,7 +122,7 @@ cdef bint is_plain(Bytes p, int at, int size) noexcept:
 
 
 cdef long long number_of(Bytes p, int size) noexcept:
-    """A number in lower-case hexadecimal digits; -1: it is none."""
+    """Parse a lower-case hexadecimal number; return -1 if it is invalid."""
     cdef unsigned long long value = 0
     cdef int i, digit
     for i in range(size):
@@ -139,7 +138,7 @@ cdef long long number_of(Bytes p, int size) noexcept:
 
 
 cdef inline unsigned long long eight_of(Bytes p) noexcept:
-    """The number that eight digits are which we have written."""
+    """Parse eight hex digits of one of our own nonces, without validation."""
     cdef unsigned long long n = word_at(p, 0)
     n = (n & 0x0F0F0F0F0F0F0F0FULL) + (n >> 6 & 0x0101010101010101ULL) * 9  # "a" has this bit
     n = (n << 4 | n >> 8) & 0x00FF00FF00FF00FFULL
@@ -148,7 +147,7 @@ cdef inline unsigned long long eight_of(Bytes p) noexcept:
 
 
 cdef inline int put(unsigned char *room, int at, Bytes p, int size) noexcept:
-    """Append a text and a colon; where to go on."""
+    """Append text and a colon to the buffer; return the new offset."""
     memcpy(room + at, p, size)
     room[at + size] = c":"
     return at + size + 1
@@ -158,7 +157,7 @@ cdef bint secret_of(
     AnswerCache answers, long long now, Bytes p, Parameters *found, bint sha256,
     unsigned char *secret
 ) except -1:
-    """Whether a fresh answer of the database has the user's hash; zeros where it has not."""
+    """Copy the user's fresh cached HA1 to `secret`; if there is none, zero it and return False."""
     cdef unsigned char text[2 * LONGEST + 2]
     cdef int realm = found.size[REALM]
     cdef int name = found.size[USERNAME]
@@ -179,7 +178,7 @@ cdef bint secret_of(
     q = payload
     if (
         q[0] != FOUND
-        or now >= <long long>get_u32(q, 1) + ttl - ttl // 4  # soon it is asked for again
+        or now >= <long long>get_u32(q, 1) + ttl - ttl // 4  # due for a refresh
         or not q[HASHES_AT] & (2 if sha256 else 1)
     ):
         return False
@@ -188,7 +187,7 @@ cdef bint secret_of(
 
 
 cpdef User usual_user(ServerRequest request, Authentication auth):
-    """The user who signed; None where `authorize` has to decide, and nothing has changed."""
+    """Return the authenticated user, or None (no side effects) if `authorize` must decide."""
     cdef UsualDigest usual = auth.usual
     if usual is None:
         usual = auth.usual = UsualDigest(auth)
@@ -210,7 +209,7 @@ cdef class UsualDigest:
         )
 
     cdef User user_of(self, ServerRequest request, Authentication auth):
-        """As usual_user."""
+        """Return the authenticated user, or None if the fast path does not apply."""
         cdef Message message = request.message
         cdef Parameters found
         cdef int index = message._first[AUTHORIZATION] - 1
@@ -227,10 +226,10 @@ cdef class UsualDigest:
                 return None
             return self.judged(request, auth, &found, algorithm)
         except (BadMessage, ShmError):
-            return None  # the general code says what is wrong
+            return None  # the general path reports the error
 
     cdef int usable(self, Message message, Parameters *found) except -1:
-        """The algorithm of credentials of the usual form that are for this request; 0: others."""
+        """Return the algorithm if the credentials are typical and match the request, else 0."""
         cdef Bytes p = message.data
         cdef int algorithm = 0
         cdef bytes uri = message.request_uri
@@ -255,9 +254,9 @@ cdef class UsualDigest:
         return algorithm
 
     cdef bint is_own(self, WorkerContext worker, Message message, Parameters *found) except -1:
-        """Whether To is `sip:username@realm`, and the realm a domain of ours.
+        """Return True if To is `sip:username@realm` and the realm is a local domain.
 
-        Behind a colon in it a URI has a password: such a name would be somebody else's.
+        A username with a colon is rejected: in a URI it would denote another user plus a password.
         """
         cdef Bytes p = message.data
         cdef int at = message.to_at[2]
@@ -292,7 +291,7 @@ cdef class UsualDigest:
     cdef User judged(
         self, ServerRequest request, Authentication auth, Parameters *found, int algorithm
     ):
-        """Whether nonce and response are right; the nonce is counted last."""
+        """Verify nonce and response, then record the nonce use; return the user or None."""
         cdef Nonces nonces = auth.nonces
         cdef WorkerContext worker = request.worker
         cdef Bytes p = request.message.data
@@ -317,18 +316,18 @@ cdef class UsualDigest:
             return None
         serial = eight_of(given + 12) << 32 | eight_of(given + 20)
         if nonces.node != 0 and serial >> 48 != nonces.node:
-            return None  # another node counts its uses
+            return None  # another node records the use of this nonce
         twin = nonces.twin(request.message.data, request.source.hostport)
         try:
             verdict = auth.used.use(
                 serial if serial else 1, issued_ms, <unsigned int>nc, twin, worker.wall
             )
         except LockTimeout:
-            return None  # nothing has been counted
+            return None  # the nonce use was not recorded
         if verdict == EVICTING:
             worker.counters.add(NONCES_EVICTED, 1)
         elif verdict != ACCEPTED:
-            return None  # a replay, which changes nothing however often it is looked at
+            return None  # a replay; checking it again has no side effects
         user = User.__new__(User)
         user.name = p[found.at[USERNAME] : found.at[USERNAME] + found.size[USERNAME]]
         user.realm = user.domain = self.home
@@ -338,7 +337,7 @@ cdef class UsualDigest:
     cdef bint proves(
         self, AnswerCache answers, long long now, Bytes p, Parameters *found, int algorithm
     ) except -1:
-        """Whether the response proves the cached password; as much work where there is none."""
+        """Return True if the response matches the cached HA1. Unknown users take the same time."""
         cdef bint sha256 = algorithm == SHA_256
         cdef unsigned char room[1200]
         cdef unsigned char expected[64]

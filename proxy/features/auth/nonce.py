@@ -1,14 +1,13 @@
-"""Nonces that need no memory: any node with the cluster's secret knows its own and its siblings'.
+"""Stateless digest nonces, which every node with the cluster secret can validate.
 
-A nonce is
+Nonce layout:
 
     <time: 12 hex, milliseconds> <serial: 16 hex> <mac: 16 hex>
 
-where `serial` sets it apart from every other nonce, and `mac` is a keyed hash over the two, the
-realm, the algorithm and, if bound to it, the host it was given to. What a nonce has been used for
-is in `proxy/shm/nonce_table.py`. Where each request of a phone may reach another node, `serial`
-begins with the number of the node that has made the nonce, as 4 hex digits: that one alone counts
-what it is used for.
+`serial` makes the nonce unique. `mac` is a keyed hash of time, serial, realm, algorithm and,
+optionally, the source host. Nonce use is recorded in `NonceTable`. If a phone's requests can reach
+different nodes, `serial` starts with the issuing node's ID (4 hex digits), and only that node
+records the use of the nonce.
 """
 
 from __future__ import annotations
@@ -19,7 +18,7 @@ from proxy.core.signing.signer import hex_digits
 from proxy.core.signing.siphash import SipHash, siphash
 
 NONCE_BYTES = 44
-FROM_THE_FUTURE_MS = 10_000  # a sibling's clock may lead by so much
+FROM_THE_FUTURE_MS = 10_000  # tolerated clock skew between nodes
 _BYTES = NONCE_BYTES
 _AHEAD = FROM_THE_FUTURE_MS
 _hash = SipHash()
@@ -28,12 +27,12 @@ if not cython.compiled:
     from proxy.sip.grammar import cut, word_at
 
     def folded(a: int, b: int) -> int:
-        """Both halves of a product of 128 bits, one over the other."""
+        """Multiply two 64-bit numbers and XOR the two halves of the 128-bit product."""
         return (a * b >> 64) ^ (a * b & 0xFFFFFFFFFFFFFFFF)
 
 
 class Nonces:
-    """Makes nonces for one worker, and knows those of all."""
+    """Generator for one worker's digest nonces, and validator for those of all workers."""
 
     def __init__(
         self,
@@ -51,11 +50,11 @@ class Nonces:
         self.origin = origin  # different for each worker of each node
         self.lifetime_ms = lifetime_ms
         self.binds_source = binds_source
-        self.node = node  # ours, if our nonces come to others as well
+        self.node = node  # this node's ID if its nonces can reach other nodes, else 0
         self._count = 0
 
     def make(self, now_ms: int, realm: bytes, algorithm: int, source: bytes) -> bytes:
-        """A new nonce for one realm and algorithm."""
+        """Return a new nonce for a realm and algorithm."""
         self._count += 1
         name = b"%d %d" % (self.origin, self._count)
         serial = siphash(self.key0, self.key1, now_ms, name)
@@ -65,7 +64,7 @@ class Nonces:
         return head + hex_digits(self._mac(head, realm, algorithm, source), 16)
 
     def issued_ms(self, nonce: bytes, realm: bytes, algorithm: int, source: bytes) -> int:
-        """When a nonce of ours was made for this realm, algorithm and source; 0: it was not."""
+        """Return a nonce's issue time, or 0 if its MAC is wrong for realm, algorithm or source."""
         if len(nonce) != _BYTES:
             return 0
         head = nonce[:28]
@@ -74,22 +73,23 @@ class Nonces:
         return int(head[:12], 16)
 
     def counts(self, nonce: bytes) -> bool:
-        """Whether it is known here what a nonce of ours or a sibling's has been used for."""
+        """Return True if this node is the one that records the use of a nonce."""
         return self.node == 0 or int(nonce[12:16], 16) == self.node
 
     def is_fresh(self, issued_ms: int, now_ms: int) -> bool:
-        """Whether a nonce of that age may still be used."""
+        """Return True if a nonce issued at `issued_ms` has not expired."""
         return issued_ms - _AHEAD <= now_ms < issued_ms + self.lifetime_ms
 
     def twin(self, data: bytes, hostport: bytes) -> int:
-        """What a retransmission shares with its original: a datagram and where it came from.
+        """Return a hash of a datagram and its source, used to recognise retransmissions.
 
-        Keyed: a hash that anybody can compute, anybody can steer, by a body that nobody reads.
+        The hash is keyed, because an attacker could otherwise force a collision by varying the
+        body.
         """
         p = data
         whole = len(data) & -16
         mark = self.key0
-        for at in range(0, whole, 16):  # a sixth of SipHash's work, for what nobody is shown
+        for at in range(0, whole, 16):  # a sixth of the cost of SipHash; the value is never exposed
             mark = folded(mark ^ word_at(p, at), self.key1 ^ word_at(p, at + 8))
         _hash.begin(self.key0, self.key1, True)
         _hash.add_number(mark)
@@ -105,6 +105,6 @@ class Nonces:
 
 
 def serial_of(nonce: bytes) -> int:
-    """The number under which the uses of a genuine nonce are counted; never 0."""
+    """Return the non-zero serial number under which a valid nonce's use is recorded."""
     serial = int(nonce[12:28], 16)
     return serial if serial else 1

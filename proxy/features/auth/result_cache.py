@@ -1,11 +1,12 @@
-"""Answers of the database, kept in shared memory: what is known, since when, and who asks again.
+"""Shared-memory cache of user query results (credentials, aliases, URIs).
 
-A record is
+Record layout:
 
     <state: 1> <fetched: 4, wall seconds> <asked: 4, wall seconds> <body>
 
-`fetched` says when the database said so, `asked` when somebody last asked it. Who wants to ask
-first writes `asked`; of several only one succeeds, so that each question is asked once per node.
+`CachedAnswer.fetched` is when the database returned the result, `CachedAnswer.asked` when it was
+last queried. A process updates the query time before it queries. Only one concurrent update
+succeeds, so each query runs once per node.
 """
 
 from __future__ import annotations
@@ -20,21 +21,21 @@ if not cython.compiled:
 
 FOUND = 1
 ABSENT = 2
-UNKNOWN = 3  # asked, and not answered yet
+UNKNOWN = 3  # queried, no result yet
 _FOUND = FOUND
 _ABSENT = ABSENT
 _UNKNOWN = UNKNOWN
 _HEAD = 9
-ASK_AGAIN_SECONDS = 3  # a question without an answer for so long is asked again
+ASK_AGAIN_SECONDS = 3  # a query without a result is retried after this time
 _ASK_AGAIN = ASK_AGAIN_SECONDS
-NEGATIVE_SHARE = 4  # one in so many records may say that there is nothing
+NEGATIVE_SHARE = 4  # at most one record in this many may be a negative result
 ATTEMPTS = 5
 
 
 @cython.freelist(16)
 @cython.cclass
 class CachedAnswer:
-    """One answer as it stood in the table."""
+    """A snapshot of one cached database result."""
 
     __slots__ = ("asked", "body", "fetched", "stamp", "state")
 
@@ -46,7 +47,7 @@ class CachedAnswer:
 
 
 def answer_of(state: int, body: bytes, now: int) -> CachedAnswer:
-    """An answer that is in no table."""
+    """Create a `CachedAnswer` that is not stored in the shared table."""
     made = CachedAnswer.__new__(CachedAnswer)
     made.state = state
     made.body = body
@@ -56,7 +57,7 @@ def answer_of(state: int, body: bytes, now: int) -> CachedAnswer:
 
 
 class AnswerCache:
-    """The answers that one process sees, and how long it believes them."""
+    """One process's view of the shared cache of user query results, with its TTLs."""
 
     def __init__(
         self, table: AnswerTable, *, ttl: int, negative_ttl: int, stale_seconds: int
@@ -69,7 +70,7 @@ class AnswerCache:
         self._counted_at = -1
 
     def look(self, key: bytes) -> CachedAnswer:
-        """What the table holds; UNKNOWN, never asked, where it holds nothing."""
+        """Return the cached result for a key; its state is UNKNOWN if there is none."""
         payload, stamp = self.table.snapshot(key)
         made = CachedAnswer.__new__(CachedAnswer)
         made.stamp = stamp
@@ -85,23 +86,23 @@ class AnswerCache:
         return made
 
     def is_fresh(self, answer: CachedAnswer, now: int) -> bool:
-        """Whether an answer holds without asking."""
+        """Return True if a cached result is still within its TTL."""
         if answer.state == _FOUND:
             return now < answer.fetched + self.ttl
         return answer.state == _ABSENT and now < answer.fetched + self.negative_ttl
 
     def is_ageing(self, answer: CachedAnswer, now: int) -> bool:
-        """Whether a fresh answer is better asked for again before it runs out."""
+        """Return True if a positive result is in the last quarter of its TTL and due a refresh."""
         if answer.state != _FOUND or now < answer.fetched + self.ttl - self.ttl // 4:
             return False
         return now >= answer.asked + _ASK_AGAIN
 
     def is_tolerable(self, answer: CachedAnswer, now: int) -> bool:
-        """Whether an answer will do while the database is away."""
+        """Return True if an expired positive result may be used while the database is down."""
         return answer.state == _FOUND and now < answer.fetched + self.stale_seconds
 
     def may_ask(self, key: bytes, answer: CachedAnswer, now: int) -> bool:
-        """Whether it is for this process to ask; False while somebody else does."""
+        """Claim the database query for a key; return False if another process is running it."""
         is_open = answer.fetched < answer.asked
         if now < answer.asked + _ASK_AGAIN and (is_open or self.is_fresh(answer, now)):
             return False
@@ -110,10 +111,10 @@ class AnswerCache:
         try:
             return self._commit(key, answer.stamp, answer.state, answer.fetched, now, answer.body)
         except (TableFull, LockTimeout):
-            return True  # nobody will know that it was asked, and others may ask too
+            return True  # the claim is not recorded, so other processes may query too
 
     def keep(self, key: bytes, state: int, body: bytes, now: int) -> bool:
-        """Note what the database has said; False when there is no room for it."""
+        """Cache a database result; return False if it could not be stored."""
         if state != _FOUND and self.negatives_full(now):
             self.forget(key)
             return False
@@ -127,7 +128,7 @@ class AnswerCache:
         return False
 
     def forget(self, key: bytes) -> bool:
-        """Drop an answer; the next who needs it asks."""
+        """Remove a cached result, forcing a new query; return True if one was removed."""
         try:
             for _ in range(ATTEMPTS):
                 payload, stamp = self.table.snapshot(key)
@@ -140,7 +141,7 @@ class AnswerCache:
         return False
 
     def negatives_full(self, now: int) -> bool:
-        """Whether there are as many negative answers as may be: names can be invented."""
+        """Return True if the limit on negative results is reached (user names can be forged)."""
         if now != self._counted_at:
             self._counted_at = now
             self._negatives = self.table.units

@@ -1,8 +1,8 @@
-"""A row of `subscriber` as it is cached: what stands for the password under each hash.
+"""Cache format of a `subscriber` row: the user's HA1 for each of three hash functions.
 
-A record is one byte that says which of the three there are, and 80 bytes that hold them. A plain
-password is hashed when it comes from the database and never kept, so that a check costs the same
-whatever the columns are, and the shared file betrays no password.
+A record is a one-byte presence bitmap followed by 80 bytes of HA1 values. A plaintext password is
+hashed when it is read and never stored, so verification costs the same for any column layout and
+the shared file exposes no password.
 """
 
 from __future__ import annotations
@@ -22,14 +22,14 @@ def encode(
     columns: tuple[bytes | None, bytes | None, bytes | None],
     calculate_ha1: bool,
 ) -> bytes:
-    """The record of a user: HA1s from the columns, or from the password (`calculate_ha1`)."""
+    """Build a user's cache record from the HA1 columns or (`calculate_ha1`) the password."""
     if calculate_ha1:
         return pack(ha1s_of(username, realm, password)) if password else pack((None, None, None))
     return pack(columns)
 
 
 def pack(columns: tuple[bytes | None, bytes | None, bytes | None]) -> bytes:
-    """HA1 columns as a record; one that is no hash at all counts as empty."""
+    """Pack HA1 columns into a cache record; a malformed hash counts as absent."""
     present = 0
     pieces: list[bytes] = []
     for kind, size in enumerate(_SIZES):
@@ -48,12 +48,12 @@ def _raw(column: bytes | None, size: int) -> bytes | None:
 
 
 def has_ha1(record: bytes, kind: int) -> bool:
-    """Whether a user can be checked by a hash."""
+    """Return True if a subscriber record has an HA1 for the hash function `kind`."""
     return len(record) == _RECORD_BYTES and (record[0] >> kind) & 1 == 1
 
 
 def ha1_in(record: bytes, kind: int) -> bytes:
-    """The HA1 of a record by the number of the hash; that of nobody where it has none."""
+    """Return a record's HA1 for the hash function `kind`, or a dummy HA1 if it has none."""
     if not has_ha1(record, kind):
         return NOBODY[kind]
     start = 1 if kind == 0 else 17 if kind == 1 else 49

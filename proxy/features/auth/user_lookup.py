@@ -1,8 +1,8 @@
-"""What a policy wants to know of the database: from the cache, else asked once and awaited.
+"""Asynchronous user lookup: from the shared cache, else by one shared database query.
 
-While the database is away, what was known is good for longer (`stale_seconds`) and nobody who is
-known waits; what was not known becomes 503 and never 403. A statement that the database refuses is
-no sign of its being away: that question alone stays without an answer.
+While the database is down, cached users stay valid for longer (`stale_seconds`) and do not wait;
+uncached users get 503, never 403. A statement that the database rejects fails only that query and
+does not mark the database as down.
 """
 
 from __future__ import annotations
@@ -29,14 +29,14 @@ from proxy.storage.queries import Status
 
 FETCH_SECONDS = bounds.FETCH_SECONDS
 WAITERS = bounds.FETCH_WAITERS
-ASKED_ANEW = 20  # times a second
-AWAY_SECONDS = 1.0  # so long nobody else asks a database that did not answer
-REFUSED = 4  # told to other workers: the database would not have the question
-SLOW = 5  # likewise: there is no answer yet, of a database that does answer
+ASKED_ANEW = 20  # per second
+AWAY_SECONDS = 1.0  # pause before querying an unresponsive database again
+REFUSED = 4  # status for other workers: the database rejected the query
+SLOW = 5  # status for other workers: the query timed out, but the database is up
 
 
 class Fetched(Protocol):
-    """What the storage process answers: `status` 0 and rows, or why there are none."""
+    """A query result from the storage process: `status` 0 with rows, or an error status."""
 
     status: int
     rows: Rows
@@ -47,10 +47,10 @@ Tell = Callable[[bytes], None]
 
 
 class Inquiry(Pending):
-    """One question to the database, of one worker; keeps the answer and lets the others know.
+    """A running user query, which caches its result and notifies the other workers.
 
-    An answer that comes too late for who waited is kept all the same: the next one need not ask.
-    Else a database that is slower than telephones come would be asked ever more, for nothing.
+    A result that arrives after the timeout is still cached. Otherwise a database that is slower
+    than the request rate would get ever more useless queries.
     """
 
     def __init__(self, user_lookup: UserLookup, question: UserQuestion) -> None:
@@ -59,7 +59,7 @@ class Inquiry(Pending):
         self.question = question
 
     def finish(self, result: Fetched | Late) -> None:
-        """The answer, or LATE; or LATE and then the answer."""
+        """Handle the query result or a timeout (LATE); a result may still follow a timeout."""
         was_late = self.done
         Pending.finish(self, result)
         key = self.question.key
@@ -72,7 +72,7 @@ class Inquiry(Pending):
 
 
 class UserLookup:
-    """The questions of one worker; `ask` asks storage, `tell` tells the other workers of a key."""
+    """One worker's cached lookup of users; `ask` queries storage, `tell` notifies workers."""
 
     def __init__(self, worker: WorkerContext, answers: AnswerCache, ask: Ask, tell: Tell) -> None:
         self.worker = worker
@@ -80,15 +80,15 @@ class UserLookup:
         self.ask = ask
         self.tell = tell
         self.waiting: dict[bytes, list[Pending]] = {}
-        self.asking: set[bytes] = set()  # of those keys, what this worker has asked for
-        self.away = False  # the last thing heard of the database is that it does not answer
+        self.asking: set[bytes] = set()  # the keys in `waiting` that this worker has queried itself
+        self.away = False  # True if the database was last seen unresponsive
         self.away_until = 0.0
         self.heard_at = -FETCH_SECONDS
-        self.anew_at = 0  # the second in which that was asked so many times
+        self.anew_at = 0  # the second that `asked_anew` counts forced refreshes for
         self.asked_anew = 0
 
     def known(self, question: UserQuestion) -> CachedAnswer | None:
-        """An answer that holds now, without waiting; None when it has to be asked for."""
+        """Return a usable cached result without waiting, or None if a query is needed."""
         now = self.worker.wall
         answer = self.answers.look(question.key)
         if self.answers.is_fresh(answer, now):
@@ -97,19 +97,20 @@ class UserLookup:
             return answer
         if self.away and self.answers.is_tolerable(answer, now):
             if self.worker.now >= self.away_until:
-                self.is_away()  # until there is an answer: one asks, and nobody waits for it
+                self.is_away()  # extend the pause: one background query probes the database
                 self.fetch(question, answer)
             return answer
         return None
 
     def may_ask_anew(self, answer: CachedAnswer) -> bool:
-        """Whether to ask once more though an answer holds: not of one that is as good as new.
+        """Return True if a cached result may be refreshed early, e.g. after a wrong password.
 
-        Where somebody does so already, his answer is waited for. So many times a second: whoever
-        guesses must neither slow the database nor this worker.
+        A very recent result is not refreshed, and a running refresh is awaited. Refreshes are
+        rate-limited, so that password guessing slows down neither the database nor this worker.
         """
         now = self.worker.wall
-        heard = answer.asked if answer.state == UNKNOWN else answer.fetched  # there was no room
+        # UNKNOWN: the cache was full
+        heard = answer.asked if answer.state == UNKNOWN else answer.fetched
         if now < heard + ASK_AGAIN_SECONDS:
             return False
         if now != self.anew_at:
@@ -119,9 +120,9 @@ class UserLookup:
         return self.asked_anew <= ASKED_ANEW and not self.away
 
     async def find(self, question: UserQuestion, anew: bool = False) -> CachedAnswer | None:
-        """An answer, waited for if need be; None while the database is away and nothing known.
+        """Return a query's result, waiting if needed; None if uncached and the database is down.
 
-        With `anew` one of a few seconds ago will not do.
+        With `refresh`, a cached result that is more than a few seconds old is not accepted.
         """
         answer = self.known(question)
         is_old = (
@@ -134,15 +135,15 @@ class UserLookup:
             if answer is not None:
                 return answer
         answer, now = self.answers.look(question.key), self.worker.wall
-        # What another worker has found out, though the word of it was lost, or what was known.
+        # Use another worker's result whose notification was lost, or else a stale result.
         known = self.answers.is_fresh(answer, now) or self.answers.is_tolerable(answer, now)
         return answer if known else None
 
     async def wait_for(self, question: UserQuestion, anew: bool = False) -> CachedAnswer | None:
-        """Wait until a question is answered, by whoever has asked; None when it is too late.
+        """Wait for a query's result, whichever worker runs it; return None on failure or timeout.
 
-        Who has asked tells the answer, or that there is none. Where neither comes from another
-        worker, that has died with its question: then this one asks `anew`.
+        The querying worker announces the result or the failure. If neither arrives, that worker has
+        crashed, and this one runs the query itself (`refresh`).
         """
         key = question.key
         waiting = self.waiting.get(key)
@@ -161,42 +162,43 @@ class UserLookup:
         is_asked = key in self.asking
         if not is_asked:
             known = self.answers.look(key)
-            # Storage has put it there at this moment (user_groups.py), and tells nobody.
+            # Storage may just have cached the result by preloading, which sends no notification.
             if known.fetched >= known.asked and self.answers.is_fresh(known, self.worker.wall):
                 self.go_on(key, known)
         result = await pending
-        if self.waiting.get(key) is waiting:  # too late; go_on() has taken the list away else
+        if self.waiting.get(key) is waiting:  # timed out; otherwise `go_on` has removed the list
             waiting.remove(pending)
             if not waiting:
                 del self.waiting[key]
                 self.asking.discard(key)
         if result is LATE and not is_asked:
-            known = self.answers.look(key)  # perhaps the word of it alone was lost
+            known = self.answers.look(key)  # perhaps only the notification was lost
             if self.answers.is_fresh(known, self.worker.wall):
                 return known
             return await self.wait_for(question, True)
         if result is LATE and not self.is_heard_of():
             self.is_away()
-            self.tell(bytes((UNKNOWN,)) + key)  # or somebody would wait in vain at each worker
+            # otherwise each worker would wait for its own timeout
+            self.tell(bytes((UNKNOWN,)) + key)
         answer: CachedAnswer | None = result or None
         return answer
 
     def fetch(self, question: UserQuestion, answer: CachedAnswer) -> None:
-        """Ask, unless somebody on this node does already."""
+        """Start a query unless another process on this node is already running it."""
         if self.answers.may_ask(question.key, answer, self.worker.wall):
             self.put(question)
 
     def may_ask(self, key: bytes) -> bool:
-        """Whether nobody on this node asks for this; then it is for this worker to do so."""
+        """Claim the query for a key; return False if another process is already running it."""
         return self.answers.may_ask(key, self.answers.look(key), self.worker.wall)
 
     def put(self, question: UserQuestion) -> None:
-        """Ask, whoever else does."""
+        """Send a query to storage unconditionally."""
         self.worker.counters.add(AUTH_FETCHES, 1)
         self.ask(question.kind, question.fields(), Inquiry(self, question))
 
     def answered(self, key: bytes, body: bytes | None) -> None:
-        """The database has said something: keep it, go on, and let the other workers go on."""
+        """Cache a query result, resume the waiting requests and notify the other workers."""
         self.is_back()
         state = ABSENT if body is None else FOUND
         self.answers.keep(key, state, body or b"", self.worker.wall)
@@ -204,13 +206,13 @@ class UserLookup:
         self.tell(bytes((state,)) + key)
 
     def failed(self, key: bytes, why: int) -> None:
-        """No answer: whoever waits need not wait any longer."""
+        """Resume the requests that wait for a failed query, and notify the other workers."""
         self.worker.counters.add(AUTH_FETCH_FAILURES, 1)
         self.give_up(key, why)
         self.tell(bytes((why,)) + key)
 
     def give_up(self, key: bytes, why: int) -> None:
-        """Go on without an answer: UNKNOWN, REFUSED or SLOW."""
+        """Resume waiting requests without a result; `why` is UNKNOWN, REFUSED or SLOW."""
         if why == UNKNOWN:
             self.is_away()
         elif why == REFUSED:
@@ -218,7 +220,7 @@ class UserLookup:
         self.go_on(key, None)
 
     def told(self, news: bytes) -> None:
-        """What another worker has found out: a state and the key."""
+        """Handle another worker's notification of a query result: a state byte and the key."""
         state, key = news[0], news[1:]
         if state in (UNKNOWN, REFUSED, SLOW):
             self.give_up(key, state)
@@ -231,29 +233,29 @@ class UserLookup:
             self.go_on(key, answer if self.answers.is_fresh(answer, self.worker.wall) else None)
 
     def is_heard_of(self) -> bool:
-        """Whether the database has said something of late."""
+        """Return True if the database has responded within the last FETCH_SECONDS."""
         return self.worker.now < self.heard_at + FETCH_SECONDS
 
     def is_away(self) -> None:
-        """Let a database rest that does not answer."""
+        """Mark the database as down and pause queries briefly."""
         self.away = True
         self.away_until = self.worker.now + AWAY_SECONDS
 
     def is_back(self) -> None:
-        """The database has said something, to whomever."""
+        """Mark the database as up after it has responded to any worker."""
         self.away = False
         self.away_until = 0.0
         self.heard_at = self.worker.now
 
     def go_on(self, key: bytes, answer: CachedAnswer | None) -> None:
-        """Resume who waits for a key."""
+        """Resume all requests that wait for a key."""
         self.asking.discard(key)
         for pending in self.waiting.pop(key, ()):
             pending.finish(answer)
 
 
 async def behind_alias(user_lookup: UserLookup, uri: Uri) -> bytes | None:
-    """The URI of the user whose alias this is; None when it is none, or nobody can tell."""
+    """Return the URI of the user who owns an alias; None if not an alias or on failure."""
     if not uri.is_sip or not uri.user:
         return None
     found = await user_lookup.find(AliasQuestion(unescape_user(uri.user), uri.host))

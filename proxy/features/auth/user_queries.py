@@ -1,4 +1,4 @@
-"""What is asked of the database about users: under which key an answer is kept, and how."""
+"""Database queries about users, with their cache keys and cache formats."""
 
 from __future__ import annotations
 
@@ -18,29 +18,29 @@ _DOMAIN = 1
 _PASSWORD = 2
 _HA1 = 3
 _FULL_NAME = 6  # Kamailio's and older OpenSIPS' `ha1b`: the HA1 of user@domain
-# Behind it the other two hashes of that name, which only a policy gives.
+# The other two HA1 values for that name follow; only `find_password` supplies them.
 
 
 class UserQuestion:
-    """One question; equal keys are the same question. `kind` says what storage shall look for."""
+    """Base class of user queries. `key` is the cache key; `kind` selects the SQL query."""
 
     kind: bytes
     key: bytes
 
     def fields(self) -> list[Field]:
-        """What storage is given."""
+        """Return the query parameters for the storage process."""
         raise NotImplementedError
 
     def encode(self, rows: Rows) -> bytes | None:
-        """The answer as it is kept; None when there is no such thing."""
+        """Encode the result rows for the cache; return None if nothing was found."""
         raise NotImplementedError
 
 
 class SubscriberQuestion(UserQuestion):
-    """What stands for a user's password.
+    """A query for a subscriber's password or HA1 values.
 
-    `domain` is that of the user where it is not the realm. With `full_name` the user goes by
-    name@domain, as some phones are told to, and has other hashes.
+    `domain` is the user's domain if it differs from the realm. `full_name` is set when the digest
+    username is name@domain, which has different HA1 values.
     """
 
     def __init__(
@@ -63,15 +63,15 @@ class SubscriberQuestion(UserQuestion):
         self.full_name = full_name
 
     def fields(self) -> list[Field]:
-        """Name and domain; no domain where it does not matter."""
+        """Return the username and, with `use_domain`, the domain."""
         return [self.username, self.domain if self.use_domain else None]
 
     def encode(self, rows: Rows) -> bytes | None:
-        """HA1s, see subscriber.py. A database compares without case; we do not."""
+        """Encode the user's HA1 values. Unlike the database, match the name case-sensitively."""
         found = [row for row in rows if row[0] == self.username]
         if not found:
             return None
-        # Without use_domain there may be several: that of the domain that was named goes first.
+        # Without `use_domain` several rows may match: prefer the requested domain.
         named = (row for row in found if plain_domain(row[_DOMAIN] or b"") == self.domain)
         row = next(named, found[0])
         hashes = [*row[_FULL_NAME if self.full_name else _HA1 :], None, None, None]
@@ -81,7 +81,7 @@ class SubscriberQuestion(UserQuestion):
 
 
 def subscriber_key(username: bytes, realm: bytes, domain: bytes, full_name: bytes) -> bytes:
-    """What the answer is kept under."""
+    """Return the cache key of a subscriber query."""
     key = b"s" + realm + b"\0" + username
     if domain and domain != realm:
         key = b"s" + domain + b"\0" + username + b"\0" + realm
@@ -89,7 +89,7 @@ def subscriber_key(username: bytes, realm: bytes, domain: bytes, full_name: byte
 
 
 class AliasQuestion(UserQuestion):
-    """Whose alias an address is (`dbaliases`)."""
+    """A query for the owner of an alias in the `dbaliases` table."""
 
     def __init__(self, user: bytes, domain: bytes) -> None:
         domain = domain.removesuffix(b".")
@@ -99,11 +99,11 @@ class AliasQuestion(UserQuestion):
         self.domain = domain
 
     def fields(self) -> list[Field]:
-        """The alias."""
+        """Return the alias's user and domain."""
         return [self.user, self.domain]
 
     def encode(self, rows: Rows) -> bytes | None:
-        """username NUL domain."""
+        """Encode the alias's owner as username, NUL, domain; return None if there is none."""
         for row in rows:
             if row[0] == self.user and row[2] and row[3]:
                 return row[2] + b"\0" + plain_domain(row[3])
@@ -111,7 +111,7 @@ class AliasQuestion(UserQuestion):
 
 
 class UrisQuestion(UserQuestion):
-    """Under which other names a user may appear (`uri`)."""
+    """A query for the other URI user names that a subscriber may use (`uri` table)."""
 
     def __init__(self, username: bytes, domain: bytes) -> None:
         self.kind = URIS
@@ -120,10 +120,10 @@ class UrisQuestion(UserQuestion):
         self.domain = domain
 
     def fields(self) -> list[Field]:
-        """The user."""
+        """Return the subscriber's username and domain."""
         return [self.username, self.domain]
 
     def encode(self, rows: Rows) -> bytes | None:
-        """The names, NUL between them; of this very user, whatever the database takes for equal."""
+        """Encode the user's names, NUL-separated, matching the username case-sensitively."""
         names = b"\0".join(row[1] for row in rows if row[0] == self.username and row[1])
         return names or None

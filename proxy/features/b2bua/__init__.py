@@ -1,1 +1,1 @@
-"""Calls whose ends are moved: a transfer that the server carries out, and what joined calls say."""
+"""Bridged calls: server-side transfer, parking, and signalling between bridged legs."""

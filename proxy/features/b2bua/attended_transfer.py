@@ -1,8 +1,8 @@
-"""A transfer after a consultation: who transfers has talked to the new party, in another call.
+"""Attended transfer: the transferor has a consultation call with the transfer target.
 
-That call has a Call-ID of its own, and so perhaps another worker. Each worker speaks in its own
-calls. What one of them wants of the other it writes into the record of that call, as a plan, and
-has its owner look at it; so nothing is lost when either of them dies.
+That call has its own Call-ID and may belong to another worker. Each worker sends requests only in
+its own calls. To ask something of the other, it writes a plan into that call's record and notifies
+the owner, so nothing is lost if either worker crashes.
 """
 
 from __future__ import annotations
@@ -29,15 +29,19 @@ from proxy.subscriptions.user_calls import place_of
 if TYPE_CHECKING:
     from proxy.features.b2bua.transfer import Transfer
 
-FORGET_AFTER: Final = 2  # transaction timeouts
+FORGET_AFTER: Final = 2  # in transaction timeouts
 DIRECTION: Final = re.compile(rb"(?m)^a=(sendrecv|sendonly|recvonly|inactive)\r?\n")
-MEDIUM: Final = re.compile(rb"(?m)^(m=[^\r\n]*(?:\r?\n[icbk]=[^\r\n]*)*)")  # up to its attributes
+# an m= section up to its attributes
+MEDIUM: Final = re.compile(rb"(?m)^(m=[^\r\n]*(?:\r?\n[icbk]=[^\r\n]*)*)")
 
 
 def consulted(
     joints: MovedCalls, replaces: bytes, refer: Message
 ) -> tuple[End, DialogRecord] | None:
-    """Where the sender of a REFER is in the call that it names; None: in none that we know."""
+    """Find the consultation call that a REFER's Replaces names.
+
+    Return the transferor's side in it and its record, or None if it is unknown or unusable.
+    """
     call_id, one, other = call_replaced(joints.worker.signer, replaces)
     own = place_of(target_of(refer))
     asked_in = joints.tracker.find(refer)
@@ -45,7 +49,8 @@ def consulted(
         dialog = joints.open(key_of(call_id, caller_tag))
         if dialog is None or find_leg(dialog.payload, callee_tag) < 0:
             continue
-        if asked_in is not None and asked_in.key == dialog.key:  # nobody is joined with himself
+        # a call cannot be bridged with itself
+        if asked_in is not None and asked_in.key == dialog.key:
             return None
         record = dialog.record()
         leg = record.callee(callee_tag)
@@ -58,9 +63,10 @@ def consulted(
 
 
 def called_anew(joints: MovedCalls, end: End, record: DialogRecord) -> bytes:
-    """Who still rings in that call, which ends: he is called again, by who is to talk to him.
+    """Cancel a consultation call that is still ringing, and return its target's URI.
 
-    Nobody can be moved into a call that is not up, and who rings cannot replace it (RFC 3891 §3).
+    The target is then called again on behalf of the transferee, because an early dialog can be
+    neither bridged nor replaced at its UAS (RFC 3891 §3).
     """
     dialog = joints.open(end.key)
     if dialog is not None:
@@ -70,7 +76,10 @@ def called_anew(joints: MovedCalls, end: End, record: DialogRecord) -> bytes:
 
 
 def want_offer(joints: MovedCalls, key: bytes, plan: Plan) -> bool:
-    """Have the worker of the other call ask the new party for an offer; False: that is over."""
+    """Ask the consultation call's worker to get an SDP offer from the transfer target.
+
+    Return False if that call has ended or is used by another transfer.
+    """
     other = joints.open(plan.new)
 
     def ask(record: DialogRecord) -> bool:
@@ -89,7 +98,7 @@ def want_offer(joints: MovedCalls, key: bytes, plan: Plan) -> bool:
 
 
 class Question(Reinvite):
-    """The re-INVITE by which the new party is asked for an offer, in the call that it has."""
+    """A re-INVITE without SDP that asks the transfer target for an offer in its existing call."""
 
     def __init__(self, transfer: Transfer, plan: Plan) -> None:
         self.joints = transfer.joints
@@ -99,22 +108,25 @@ class Question(Reinvite):
         layer.timers.start(transfer.worker.now, FORGET_AFTER * layer.transaction_timeout, self, 1)
 
     def begin(self) -> None:
-        """Send it. One that is only closed is never answered, and must not hold itself."""
+        """Send the re-INVITE.
+
+        The callback is set only now, to avoid a cycle if it is never sent.
+        """
         self.then = self.answered
         super().begin()
 
     def fire(self, timer: int, now: float) -> None:
-        """It is repeated, or nothing can come of it any more."""
+        """Retry the re-INVITE (timer 0), or forget it once no response can arrive."""
         if timer == 0:
             super().fire(timer, now)
         elif self.joints.questions.get(self.end.key) is self:
             del self.joints.questions[self.end.key]
 
     def answered(self, said: bytes, offer: bytes) -> None:
-        """Who is moved gets what the engine of this call makes of the offer, if there is one."""
+        """Pass the target's offer, via any media relay, or its failure on to the transfer."""
         dialog, reply, self.then = self.transfer.dialog(), self.reply, nothing
         if self.joints.questions.get(self.end.key) is not self:
-            if said:  # nobody waits for it any more
+            if said:  # the transfer has been abandoned
                 self.acknowledge(on_hold(said))
         elif offer and dialog is not None and reply is not None:
             tell = self.tell
@@ -127,7 +139,7 @@ class Question(Reinvite):
             self.tell(b"", b"488 No Offer" if reply.status < 300 else b"%d Refused" % reply.status)
 
     def close(self, plan: Plan) -> None:
-        """Nothing has come of it: an offer gets this answer, as often as it comes."""
+        """End the failed transfer in the consultation call, sending ACK for any open offer."""
         self.joints.questions.pop(self.end.key, None)
         dialog = self.transfer.dialog()
         if plan.answer:
@@ -138,7 +150,7 @@ class Question(Reinvite):
             let_wait(self.joints, dialog)
 
     def tell(self, offer: bytes, outcome: bytes) -> None:
-        """Write what has come of it into the call in which somebody is moved."""
+        """Store the offer or failure in the transfer's plan and notify that call's worker."""
         _, plan = self.transfer.opened()
         asking = None if plan is None else self.joints.open(plan.new)
         if plan is None or asking is None:
@@ -157,7 +169,7 @@ class Question(Reinvite):
 
 
 def give_back(joints: MovedCalls, plan: Plan, status: bytes) -> None:
-    """Nothing has come of it: the new party waits for who has talked to it until then."""
+    """Return the transfer target to the consultation call after a failed transfer."""
     dialog = joints.open(plan.new)
     if dialog is None:
         return
@@ -174,12 +186,12 @@ def give_back(joints: MovedCalls, plan: Plan, status: bytes) -> None:
 
 
 def let_wait(joints: MovedCalls, dialog: Dialog) -> None:
-    """Nobody is moved to the new party."""
+    """Leave the transfer target's call as it was; end it if it only came to retrieve a call."""
     parked = parked_in(dialog.payload)
-    if parked is not None and parked.wanted:  # nobody but we has talked to him
+    if parked is not None and parked.wanted:  # the server was its only peer
         joints.own.end(dialog, EndReason.UPSTREAM_BYE)
 
 
 def on_hold(offer: bytes) -> bytes:
-    """An answer that takes an offer, and lets nobody be heard."""
+    """Return a copy of an SDP with all streams inactive, usable as a hold answer."""
     return MEDIUM.sub(rb"\1\r\na=inactive", DIRECTION.sub(b"", offer))

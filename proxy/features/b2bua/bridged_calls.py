@@ -1,4 +1,4 @@
-"""The calls of one worker whose ends are moved: how they are found, told and left."""
+"""Basic operations on one worker's bridged calls: lookup, notification, ACK and hang-up."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ from proxy.features.uac.dialog_requests import OwnRequests, way_now
 
 
 class Found(NamedTuple):
-    """A call as it is now, with its dialog with one callee."""
+    """A dialog with its decoded record and one callee leg."""
 
     dialog: Dialog
     record: DialogRecord
@@ -38,7 +38,7 @@ class Found(NamedTuple):
 
 
 class MovedCalls:
-    """What transfers and joints have in common."""
+    """Base class of `Joints` with the state and operations that transfers also need."""
 
     def __init__(self, worker: WorkerContext, tracker: Tracker, own: OwnRequests) -> None:
         self.worker = worker
@@ -46,15 +46,15 @@ class MovedCalls:
         self.own = own
         self.home = Home(worker)
         self.own_side = OwnSide(self)
-        self.transfers: dict[bytes, Any] = {}  # under way, by the calls in which they are wanted
-        self.questions: dict[bytes, Any] = {}  # by the calls in which they are asked
+        self.transfers: dict[bytes, Any] = {}  # running transfers, by the REFER's dialog key
+        self.questions: dict[bytes, Any] = {}  # pending offer requests, by consultation dialog key
 
     def open(self, key: bytes) -> Dialog | None:
-        """The dialogs under a key, as they are now."""
+        """Return the current state of the dialog under `key`, or None."""
         return self.tracker.open(key)
 
     def found(self, end: End) -> Found | None:
-        """The call that somebody is in; None: it is not known any more."""
+        """Return the dialog, record and leg of a party, or None if they no longer exist."""
         dialog = self.open(end.key)
         record = None if dialog is None else dialog.record()
         leg = None if record is None else record.callee(end.tag)
@@ -63,13 +63,13 @@ class MovedCalls:
         return Found(dialog, record, leg)
 
     def keep(self, record: DialogRecord, plan: Plan | None) -> bool:
-        """Write a plan into the record of its call, and when it is to be looked at."""
+        """Store a transfer plan in a dialog record and update the record's due time."""
         keep_plan(record, plan)
         record.due = next_due(record, self.worker.wall, self.own.intervals)
         return True
 
     def outcome(self, key: bytes) -> bytes:
-        """How a call has ended, as its caller has heard it or would have; empty: it has not."""
+        """Return the final status and reason phrase of an ended call; empty if live or unknown."""
         dialog = self.open(key)
         if dialog is None or dialog.is_live:
             return b""
@@ -79,35 +79,38 @@ class MovedCalls:
         return b"%d %b" % (record.end_code, record.phrase or reason_phrase(record.end_code))
 
     def partner(self, dialog: Dialog) -> Dialog | None:
-        """The other call, as if who has spoken in this one had spoken there from its open end."""
+        """Return the dialog bridged with `dialog`, or None.
+
+        Its direction is set as if the current message's sender had sent it in that dialog.
+        """
         return bridged_dialog(self.tracker, dialog)
 
     def tell(self, key: bytes) -> None:
-        """Have the worker that a call belongs to look at it."""
+        """Make the worker that owns a dialog run the dialog's due actions."""
         if not self.bring(key, key):
             self.own.look(key)
 
     def bring(self, key: bytes, text: bytes) -> bool:
-        """Let the worker of a call have something; False: it is this one."""
+        """Send `text` to the worker that owns a dialog; return False if that is this worker."""
         call_id, hand_over = key.partition(b"\0")[0], self.worker.hand_over
         data = b"\r\n".join([b"", b"Call-ID: " + call_id, b"", text])
         kind = LOOK_MESSAGE.to_bytes(1, "little")
         return hand_over is not None and hand_over(INTERNAL_LISTENER, b"", kind + data)
 
     def end(self, key: bytes, reason: EndReason) -> None:
-        """End a call."""
+        """End the call under `key` if it is still live."""
         dialog = self.open(key)
         if dialog is not None and dialog.is_live:
             self.own.end(dialog, reason)
 
-    # -- the new party ----------------------------------------------------------------------------
+    # -- the transfer target ----------------------------------------------------------------------
 
     def ack_for(self, plan: Plan) -> Acknowledgement | None:
-        """The ACK to who has taken the new call, with the answer to its offer."""
+        """Build the ACK for the transfer target's 2xx, with the SDP answer to its offer."""
         return self.acknowledgement(plan.newcomer, plan.acked_as, plan.answer)
 
     def acknowledgement(self, end: End, number: int, body: bytes) -> Acknowledgement | None:
-        """The ACK of a 2xx of one side."""
+        """Build the ACK for a party's 2xx; return None if there is nothing to send."""
         found, to_caller = self.found(end), end.is_caller
         if found is None:
             return None
@@ -133,16 +136,16 @@ class MovedCalls:
         return made
 
     def acknowledge(self, end: End, number: int, body: bytes) -> Acknowledgement | None:
-        """Send that ACK; it is given for when the 2xx comes again."""
+        """Send the ACK for a party's 2xx, and return it for 2xx retransmissions."""
         ack = self.acknowledgement(end, number, body)
         if ack is not None:
             ack.send()
         return ack
 
     def drop(self, key: bytes, tag: bytes, answer: bytes = b"") -> Acknowledgement | None:
-        """Hang up on somebody who has taken the new call, and whom nobody talks to.
+        """Send ACK and BYE to a callee whose 2xx is not wanted; return the ACK.
 
-        If he has made an offer, his ACK has to have an `answer` all the same (RFC 3261 §13.2.2.4).
+        If the 2xx has an offer, the ACK must still carry an `answer` (RFC 3261 §13.2.2.4).
         """
         end = End(key, b"", tag, False)
         found = self.found(end)
@@ -171,5 +174,5 @@ class MovedCalls:
 
 
 def find_tag(dialog: Dialog) -> bytes:
-    """The tag of the callee whose dialog it is."""
+    """Return the callee's tag of the dialog's selected leg."""
     return leg_string(dialog.payload, dialog.leg, LEG_TAG)

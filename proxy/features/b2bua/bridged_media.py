@@ -1,10 +1,10 @@
-"""Descriptions of joined calls: each of the two may have its own media engine, or none.
+"""SDP handling across bridged calls, each of which may have its own media relay or none.
 
-To the engine of a call somebody has moved to another address: that where the other call's engine
-listens. So encryption, codecs and networks stay as each side has them.
+To each call's relay, a party appears to have moved to the address of the other call's relay. Each
+party thus keeps its encryption, codecs and network.
 
-Engines learn from what comes where phones behind a NAT are. Where another engine is they know, and
-must not learn: who has left may talk on for a moment, and would get the sound back.
+Relays learn the address of a phone behind NAT from incoming RTP. Towards another relay this is
+turned off, because a replaced party may send RTP a moment longer and would get the audio back.
 """
 
 from __future__ import annotations
@@ -24,14 +24,14 @@ from proxy.sip.header_ids import FROM, TO
 from proxy.sip.message import Message, parse
 from proxy.sip.sdp import description_of, with_description
 
-BRINGING: Final = (OFFERING, MOVING, AGREEING)  # one side hears where the other is
+BRINGING: Final = (OFFERING, MOVING, AGREEING)  # steps that send one party the other's SDP
 Hear = Callable[[Message], None]
 
 
 def seen_by_engine(worker: WorkerContext, dialog: Dialog, message: Message, go_on: Hear) -> None:
-    """Let the engine of a call see a message, if it has one; `go_on` gets what becomes of it.
+    """Pass a message through the call's media relay, if any, then call `go_on` with it.
 
-    Requests are our own: they say where somebody in another call is.
+    A request here is server-generated and carries the SDP of a party in another call.
     """
     if message.is_request:
         source, receiver = newcomer(worker, dialog), receiver_of(dialog, message)
@@ -41,14 +41,14 @@ def seen_by_engine(worker: WorkerContext, dialog: Dialog, message: Message, go_o
 
 
 def receiver_of(dialog: Dialog, request: Message) -> Address | None:
-    """Where a side of a call is to which a request of ours goes: browsers need other media."""
+    """Return the address of a server-generated request's receiver, to detect WebRTC clients."""
     record = dialog.record()
     leg = record.callee(request.to_tag)
     return address_at(record.source if leg is None else leg.destination)
 
 
 def address_at(reach: bytes) -> Address | None:
-    """The address in a record."""
+    """Parse an address stored in a dialog record; return None if it is invalid."""
     host, _, port = reach.rpartition(b":")
     try:
         return address_reached(reach) or address_of(host, int(port))
@@ -57,7 +57,7 @@ def address_at(reach: bytes) -> Address | None:
 
 
 def newcomer(worker: WorkerContext, dialog: Dialog) -> Dialog | None:
-    """The call of who is about to talk to somebody in this one."""
+    """Return the dialog of the party that is being connected to this call, or None."""
     joints = worker.features[CallTracker].joints
     for each in (dialog, joints.partner(dialog)):
         plan = None if each is None else plan_in(each.payload)
@@ -75,7 +75,7 @@ def pass_engine(
     source: Dialog | None,
     receiver: Address | None = None,
 ) -> None:
-    """The same, for a description that comes from the call `source`, if that is another."""
+    """Pass a message through a call's media relay; `source` is the SDP's call, if another."""
     media = worker.features.get(Anchoring) if is_carried(dialog) else None
     is_exact = source is not None and is_carried(source)
     if media is None or not media.describe(
@@ -85,14 +85,15 @@ def pass_engine(
 
 
 def is_carried(dialog: Dialog) -> bool:
-    """Whether an engine carries the media of a call; the flag stands for both that are joined."""
+    """Return True if this leg has its own media relay; the MEDIA flag covers both legs."""
     return is_anchored(dialog) and session_of(dialog).engine != ""
 
 
 class JoinedStreams:
-    """What a description passes on its way through a joint, in the place of a single engine.
+    """Replacement for `Anchoring` that passes SDP through the relays of both bridged legs.
 
-    `near` is the call of who asks, `far` that of who is asked, each as if its request came there.
+    `near` is the requester's dialog and `far` the receiver's, each oriented as if the request had
+    arrived in it.
     """
 
     def __init__(self, media: Anchoring, near: Dialog, far: Dialog) -> None:
@@ -108,9 +109,10 @@ class JoinedStreams:
         receiver: Address | None = None,
         branch: bytes = b"",
     ) -> bool:
-        """As `Anchoring.describe`, by both engines one after the other."""
+        """Pass a message's SDP through both media relays in turn; see `Anchoring.describe`."""
         if not description_of(message):
-            if message.is_request and message.method == "INVITE":  # what comes back is an offer
+            # the response will carry the offer
+            if message.is_request and message.method == "INVITE":
                 for each in filter(is_carried, (self.near, self.far)):
                     self.media.describe(each, as_in(each, message), go_on)
             return False
@@ -123,18 +125,18 @@ class JoinedStreams:
         def pass_on(seen: Message) -> None:
             pass_engine(worker, last, as_in(last, seen), finish, first, receiver)
 
-        behind = None if is_carried(last) else receiver  # the last engine speaks to him
+        behind = None if is_carried(last) else receiver  # only the last relay faces the receiver
         pass_engine(worker, first, as_in(first, message), pass_on, None, behind)
         return True
 
     def refused(self, dialog: Dialog, request: Message) -> None:
-        """As `Anchoring.refused`, for both."""
+        """Roll back a rejected offer at both media relays; see `Anchoring.refused`."""
         for each in filter(is_carried, (self.far, self.near)):
             self.media.refused(each, as_in(each, request))
 
 
 def as_in(dialog: Dialog, message: Message) -> Message:
-    """A message with the tags that its sides have in a call, for an engine."""
+    """Return a message with the From and To tags of `dialog`, for that call's media relay."""
     caller, callee = caller_of(dialog), leg_string(dialog.payload, dialog.leg, LEG_TAG)
     tags = (caller, callee) if dialog.from_caller else (callee, caller)
     values = [b"<sip:side@invalid>;tag=" + tag for tag in tags]
@@ -142,7 +144,7 @@ def as_in(dialog: Dialog, message: Message) -> Message:
 
 
 def with_values(message: Message, values: dict[int, bytes]) -> Message:
-    """A message with other values in some of its headers."""
+    """Return a copy of a message with new values for the headers in `values`."""
     data = message.data
     places = [message.span(message.first_of(name)) for name in values]
     for name, _, start, end, _ in sorted(places, key=lambda place: place[2], reverse=True):

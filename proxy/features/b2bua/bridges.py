@@ -1,7 +1,7 @@
-"""What a worker does in calls whose ends are moved, and where messages of theirs meet it.
+"""Message handling for bridged calls: those that are transferred, in transfer or parked.
 
-The tracker of calls (dialogs/call_tracker.py) asks here about every message of such a call; its
-record says so by a flag, and all others pay nothing for it.
+`CallTracker` delegates every message of such a call here. A flag in the dialog record marks these
+calls, so all others have no overhead.
 """
 
 from __future__ import annotations
@@ -58,33 +58,37 @@ from proxy.sip.header_ids import CALL_ID, CSEQ, FROM, TO
 from proxy.sip.message import Message, parse
 from proxy.sip.sdp import description_of
 
-AS_EVER: Final = 1  # in the place of a status: a request goes on as in any call
+AS_EVER: Final = 1  # instead of a status: forward the request normally
 GOES_ON: Final = 0
 ANSWER: Final = b"SIP/2.0 "
-TRIES: Final = 3  # to go on with a transfer that may be why its workers die
+TRIES: Final = 3  # limit on resuming a transfer, which may itself be crashing the workers
 CHANGING: Final = ("INVITE", "UPDATE")
-HARMLESS: Final = ("INFO", "OPTIONS")  # if nobody hears them
-FORSAKEN_MS: Final = 5_000  # a dead worker's calls are taken up before
-SETTLING: Final = (MOVING, AGREEING, JOINING)  # both sides hear where the other one is
+HARMLESS: Final = ("INFO", "OPTIONS")  # safe to acknowledge without forwarding
+FORSAKEN_MS: Final = 5_000  # a crashed worker's calls are resumed sooner than this
+SETTLING: Final = (MOVING, AGREEING, JOINING)  # steps that exchange SDP between the parties
 Resume = Callable[[Dialog, Plan], None]
 
 
 class Joints(MovedCalls):
-    """The joints of one worker's calls. `resume` begins what stands in a record (resuming.py)."""
+    """One worker's bridged calls. `resume` restarts a transfer from its stored plan."""
 
     def __init__(self, worker: WorkerContext, tracker: Tracker, own: OwnRequests) -> None:
         super().__init__(worker, tracker, own)
         self.resume: Resume | None = None
 
     def transfer(self, key: bytes) -> Transfer:
-        """The transfer that was asked for in a call, which a dead worker may have begun."""
+        """Return a dialog's running transfer, or a new `Transfer` object for its stored plan."""
         found: Transfer = self.transfers.get(key) or Transfer(self, key)
         return found
 
-    # -- requests of the sides --------------------------------------------------------------------
+    # -- requests from the parties ----------------------------------------------------------------
 
     def follow(self, relay: Relay, dialog: Dialog) -> int:
-        """A request within such a call: AS_EVER, GOES_ON to the other call, or its answer."""
+        """Handle an in-dialog request of a bridged call.
+
+        Return AS_EVER to forward it normally, GOES_ON if it was redirected to the other leg, or a
+        status to reply with.
+        """
         joint, plan = joint_in(dialog.payload), plan_in(dialog.payload)
         method = relay.message.method
         if joint is not None and bool(joint.is_caller) == dialog.from_caller:
@@ -107,7 +111,8 @@ class Joints(MovedCalls):
                 return 481 if found is None else self.follow(relay, found)
             is_alone = joint is not None or (plan is not None and plan.left > 0)
             if dialog.is_live and (is_alone or (is_moving and method in CHANGING)):
-                return 200 if method in HARMLESS else 491  # which ends no call (RFC 5057 §5.1)
+                # 491 does not end the dialog (RFC 5057 §5.1)
+                return 200 if method in HARMLESS else 491
             return AS_EVER
         if not partner.is_live:
             return 481
@@ -116,14 +121,14 @@ class Joints(MovedCalls):
         return GOES_ON
 
     def left(self, dialog: Dialog, method: str) -> int:
-        """Somebody in whose place another one is says something more."""
+        """Return the status for a request from a party that was replaced: 200 for BYE, else 481."""
         if method != "BYE":
             return 481
         self.transfer(dialog.key).has_left()
         return 200
 
     def hangs_up(self, bye: Message, dialog: Dialog, plan: Plan | None) -> int:
-        """One side has hung up: so does the other, where there is one, or somebody else comes."""
+        """Handle a BYE: end the other leg, or let a pending transfer or parking continue."""
         parked = None if plan is not None or dialog.from_caller else parked_in(dialog.payload)
         if parked is not None and not parked.tag and call_for(self, dialog, parked):
             self.transfer(dialog.key).has_left()
@@ -133,7 +138,7 @@ class Joints(MovedCalls):
             if has_asked and not plan.cancels:
                 self.transfer(dialog.key).has_left()
                 return 200
-            if has_asked:  # he does not want to hear how it has ended
+            if has_asked:  # the transferor needs no final NOTIFY
                 self.transfer(dialog.key).note(silent=1)
             self.transfer(dialog.key).cancel()
         elif plan is not None:
@@ -148,13 +153,13 @@ class Joints(MovedCalls):
         return 200
 
     def end_partner(self, dialog: Dialog, reason: EndReason | None = None) -> None:
-        """A call has ended: so does the one that it is joined with."""
+        """End the dialog that is bridged with `dialog`, if there is one."""
         partner = self.plan_end(dialog, reason)
         if partner is not None:
             self.tell(partner.key)
 
     def plan_end(self, dialog: Dialog, reason: EndReason | None = None) -> Dialog | None:
-        """Note in the other one of two joined calls that it ends; without a reason by a BYE."""
+        """Mark the other leg for termination and return it; the default reason is a BYE."""
         partner = self.partner(dialog)
         if partner is None or not partner.is_live:
             return None
@@ -163,19 +168,21 @@ class Joints(MovedCalls):
         return partner
 
     def ours(self, dialog: Dialog) -> Dialog | None:
-        """The call whose callee we are ourselves, if he gets what is said in this one."""
+        """Return this dialog or its other leg if the server itself is the callee there, else
+        None.
+        """
         found = (each for each in (dialog, self.partner(dialog)) if each and is_ours(each))
         return next(found, None)
 
     def takes(self, relay: Relay, dialog: Dialog) -> bool:
-        """An ACK, or a CANCEL: whether it is for ourselves."""
+        """Consume an ACK or CANCEL and return True if the server itself is the callee."""
         ours = self.ours(dialog)
         if ours is not None and relay.message.method == "ACK":
             self.own_side.acknowledged(relay.message, ours)
         return ours is not None
 
     def passes(self, relay: Relay, dialog: Dialog) -> bool:
-        """An ACK, or a CANCEL, of a joined call: whether it goes to the other one."""
+        """Redirect an ACK or CANCEL to the other leg; return False if it does not go there."""
         partner = self.partner(dialog)
         joint = joint_in(dialog.payload)
         if partner is None or joint is None or bool(joint.is_caller) == dialog.from_caller:
@@ -184,7 +191,7 @@ class Joints(MovedCalls):
         return True
 
     def cross(self, relay: Relay, partner: Dialog) -> None:
-        """Let a request go on in the other call, as if its open end had sent it."""
+        """Rewrite a request so that it is forwarded in the other leg's dialog."""
         record = partner.record()
         leg = record.callee(find_tag(partner)) or Leg()
         partner.requested(relay.message)
@@ -195,7 +202,7 @@ class Joints(MovedCalls):
             relay.rename(CALL_ID, record.call_id)
         target, relay.left = other_side(partner)
         relay.request_uri = target or relay.request_uri
-        relay.drop_last = True  # whatever stands there: it is written anew
+        relay.drop_last = True  # the existing Route headers are replaced
         relay.loop = -1
         relay.tokens = b""
         side = record.caller if not partner.from_caller else leg
@@ -206,15 +213,15 @@ class Joints(MovedCalls):
         renumber(relay, partner)
 
     def as_asked(self, response: Message) -> Message | None:
-        """An answer from the other call without a transaction, as who has asked has to see it.
+        """Translate a stateless response from the other leg to the requester's dialog.
 
-        None: it belongs to no joined call.
+        Return None if the response does not belong to a bridged call.
         """
         dialog = self.tracker.find(response)
         if dialog is None or not is_joint(dialog.payload):
             return None
         if response.cseq == get_u32(dialog.payload, AT_INVITE_CSEQ) and dialog.from_caller:
-            return None  # to the INVITE itself
+            return None  # a response to the initial INVITE
         partner, joint = self.partner(dialog), joint_in(dialog.payload)
         if partner is None or joint is None or bool(joint.is_caller) != dialog.from_caller:
             return None
@@ -229,13 +236,13 @@ class Joints(MovedCalls):
         message = with_values(response, {**values, CALL_ID: record.call_id})
         here, hand_over = self.worker.identity.listeners[0], self.worker.hand_over
         if hand_over is not None and hand_over(0, here.sockaddr, message.data):
-            return response  # which nobody takes for ours: who has asked is with another worker
+            return response  # another worker has the requester; this untranslated copy is dropped
         return message
 
     def streams(self, dialog: Dialog) -> JoinedStreams | None:
-        """The engines that a description passes which crosses a joint; None: there are none.
+        """Return the media relay sessions that an SDP passes between two legs, or None.
 
-        `dialog` is that of who speaks, or the other one as if its open end had spoken.
+        `dialog` is the sender's leg, or the receiving leg as returned by `partner`.
         """
         media, joint, other = (
             self.worker.features.get(Anchoring),
@@ -250,14 +257,14 @@ class Joints(MovedCalls):
         return JoinedStreams(media, other, dialog)
 
     def refreshed(self, dialog: Dialog, contact: bytes, reached: bytes) -> None:
-        """A side has moved, as who is in the other call has just heard."""
+        """Apply a party's target refresh, seen on the other leg, to that party's own dialog."""
         partner = self.partner(dialog)
         if partner is not None:
             partner.from_caller = not partner.from_caller
             partner.refreshed(contact, reached, b"", b"")
 
     def described(self, dialog: Dialog, request: Message, answer: Message) -> None:
-        """A request from the other call has its 2xx: either record keeps what its side has got."""
+        """Store the SDP that each party received in a bridged request and its 2xx."""
         partner = self.partner(dialog)
         if partner is not None:
             for call, is_caller, message in (
@@ -268,20 +275,20 @@ class Joints(MovedCalls):
                 note_told(call, end, description_of(message))
 
     def is_being_moved(self, key: bytes) -> bool:
-        """Whether a transfer in the other call has come to re-INVITEs for who is in this one."""
+        """Return True if a transfer on the other leg is re-INVITEing this leg's party."""
         dialog = self.open(key)
         partner = None if dialog is None else self.partner(dialog)
         plan = None if partner is None else plan_in(partner.payload)
         return plan is not None and plan.step in SETTLING
 
-    # -- unasked ----------------------------------------------------------------------------------
+    # -- server-initiated actions -----------------------------------------------------------------
 
     def hearer(self, end: End) -> Hear:
-        """Who hears what a side of any call answers to a ping by re-INVITE or UPDATE."""
+        """Return the response handler for a re-INVITE or UPDATE ping to one party."""
         return Refresh(self, end).hear
 
     def look(self, dialog: Dialog) -> None:
-        """Something is due in such a call: go on with what a dead worker or a command has begun."""
+        """Run a call's due transfer or parking step, e.g. after a command or a worker crash."""
         plan = plan_in(dialog.payload)
         transfer = self.transfers.get(dialog.key)
         if plan is None:
@@ -319,7 +326,7 @@ class Joints(MovedCalls):
         elif plan.step == JOINED:
             question = self.questions.pop(dialog.key, None)
             transfer.finish()
-            if question is not None:  # its answer may come again
+            if question is not None:  # its 2xx may be retransmitted
                 question.acknowledgement = transfer.acknowledgement
         elif plan.step == FAILED:
             transfer.tell(plan.outcome, transfer.end_failed)
@@ -327,13 +334,13 @@ class Joints(MovedCalls):
             transfer.fail(self.outcome(plan.new) or b"500 Server Internal Error")
 
     def has_to_call(self, plan: Plan) -> bool:
-        """Whether the new party is called, or again: nobody knows what it says, or will say."""
+        """Return True if the transfer target's INVITE must be sent, or resent after a crash."""
         if plan.step not in (STARTING, CALLING, MOVING) or plan.is_known or plan.acked_as:
             return False
         return not self.outcome(plan.new)
 
     def told(self, data: bytes) -> None:
-        """Another worker wants us to look at a call, or has got an answer to what we have asked."""
+        """Handle another worker's message: a dialog key to check, or a response to our request."""
         said = data.split(b"\r\n", 3)[3]
         if said.startswith(ANSWER):
             self.worker.layer.receive(parse(said), self.worker.now)
@@ -341,10 +348,10 @@ class Joints(MovedCalls):
             self.own.look(said)
 
     def brings_on(self, response: Message) -> bool:
-        """An answer to nothing that is known here: whether the worker of a joined call gets it.
+        """Handle an unmatched response in a bridged call; return True if it was consumed.
 
-        It has spoken in this call, for whoever is moved is in this one. Or somebody has taken a
-        call that is not wanted any more, and the worker is dead that would have told him so.
+        It may belong to a request that the other leg's worker sent in this dialog, and is then
+        passed to that worker. Or it is an unwanted 2xx that a crashed worker would have ended.
         """
         answer = as_meant(self.worker.signer, response)
         call_id = call_id_meant(self.worker.signer, answer.call_id)
@@ -363,7 +370,7 @@ class Joints(MovedCalls):
         return dialog is not None and self.acknowledges(answer, dialog)
 
     def turn_away(self, answer: Message, dialog: Dialog) -> None:
-        """ACK and BYE for a second callee (RFC 3261 §13.2.2.4); from then on that ACK alone."""
+        """Send ACK and BYE for a second callee's 2xx (RFC 3261 §13.2.2.4); later only the ACK."""
         leg = dialog.record().callee(answer.to_tag)
         if leg is not None and leg.is_confirmed:
             self.drop(dialog.key, answer.to_tag)
@@ -371,10 +378,10 @@ class Joints(MovedCalls):
             self.acknowledge(End(dialog.key, dialog.did, answer.to_tag, False), answer.cseq, b"")
 
     def acknowledges(self, answer: Message, dialog: Dialog) -> bool:
-        """Send the ACK of a re-INVITE for whose answer nobody waits any more; False: it is another.
+        """Send the ACK for an orphaned 2xx to a server re-INVITE; False for other responses.
 
-        The worker that has sent it may have died before the ACK left. An UPDATE needs none, but
-        what its answer says of session and Contact is noted likewise.
+        The sending worker may have crashed before the ACK left. An UPDATE needs no ACK, but the
+        session timer and Contact of its 2xx are stored too.
         """
         hidden = hidden_in(dialog.payload, dialog.leg)
         number = answer.cseq + (0 if hidden is None else hidden.shift(dialog.from_caller))
@@ -389,12 +396,12 @@ class Joints(MovedCalls):
         end = End(dialog.key, dialog.did, find_tag(dialog), not dialog.from_caller)
         leg = dialog.record().callee(end.tag) or Leg()
         last = name_of(end, method, last_sent(leg, end.is_caller))
-        if answer.branch == self.worker.signer.own_branch(last):  # else late, or made up
+        if answer.branch == self.worker.signer.own_branch(last):  # otherwise it is late or forged
             note_answer(self, end, answer)
         return method == "UPDATE" or self.acknowledge(end, number, b"") is not None
 
     def is_forsaken(self, answer: Message, dialog: Dialog, joint: Joint) -> bool:
-        """Whether nobody has gone on with a call since it was taken, or is going to."""
+        """Return True for a 2xx of a transfer call that no transfer is going to acknowledge."""
         if joint.key or not joint.is_caller or answer.cseq_method != "INVITE":
             return False
         if self.is_wanted(dialog.key, joint.asked_in):
@@ -404,7 +411,7 @@ class Joints(MovedCalls):
         return is_waiting and 200 <= answer.status < 300
 
     def is_wanted(self, key: bytes, asked_in: bytes) -> bool:
-        """Whether the transfer goes on for which a call was made."""
+        """Return True if the transfer for which the call `key` was made is still in progress."""
         asking = self.open(asked_in) if asked_in else None
         plan = None if asking is None or not asking.is_live else plan_in(asking.payload)
         if plan is None or plan.step in (JOINED, FAILED):
@@ -412,20 +419,20 @@ class Joints(MovedCalls):
         return key in (asked_in, plan.new, plan.waits)
 
     def ended(self, dialog: Dialog, reason: EndReason) -> None:
-        """A call has ended by us: so does the one that it is joined with, or was to be."""
+        """After the server ended a call, cancel its transfer and end its other leg."""
         self.transfer(dialog.key).cancel()
         self.end_partner(dialog, reason)
 
 
 def is_too_late(answer: Message, dialog: Dialog, joint: Joint) -> bool:
-    """Whether another callee than who is talked to has taken a call of ours."""
+    """Return True for a 2xx to a server INVITE from a callee other than the bridged one."""
     is_other = bool(joint.is_caller) and joint.tag not in (b"", find_tag(dialog))
     is_taken = answer.cseq_method == "INVITE" and 200 <= answer.status < 300
     return is_other and is_taken and dialog.from_caller
 
 
 def in_vain(dialog: Dialog, request: Message) -> int:
-    """Another callee than who is talked to says something: his BYE ends his own dialog alone."""
+    """Return the status for a surplus callee's request; its BYE ends only its own dialog."""
     if request.method != "BYE":
         return 481
     dialog.hung_up(request.cseq, 200)
@@ -433,7 +440,7 @@ def in_vain(dialog: Dialog, request: Message) -> int:
 
 
 def join_calls(worker: WorkerContext, tracker: Tracker) -> Joints:
-    """Let a worker that tracks calls move their ends."""
+    """Enable transfers and parking on a worker that tracks dialogs."""
     joints = Joints(worker, tracker, OwnRequests(worker, tracker))
     if CallTracker in worker.features:
         worker.features[CallTracker].joints = joints

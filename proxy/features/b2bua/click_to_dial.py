@@ -1,11 +1,11 @@
-"""Two calls that a command begins, to connect two parties: the first one is called here.
+"""Click-to-call (third-party call control): the call to the first of the two parties.
 
-    starting   INVITE to the first party, without a description
-    calling    it has answered, and is on hold; from here on it is moved as in any transfer
-               or, with `renegotiate`, the second party answers what it offers
+In step STARTING the first party gets an INVITE without SDP. In step CALLING it has answered and is
+on hold, and the rest is an ordinary transfer. With `renegotiate`, the second party answers the
+first party's offer instead.
 
-Its record is there before anybody is called. While it rings, this worker says every second that it
-is at it; when nobody does, the next one sends the same INVITE again.
+The dialog record exists before the INVITE is sent. While the call rings, the worker updates the
+record every second; if that stops, another worker resends the same INVITE.
 """
 
 from __future__ import annotations
@@ -35,17 +35,17 @@ from proxy.sip.uri import parse_uri, unescape_user
 if TYPE_CHECKING:
     from proxy.core.proxy_core import ProxyCore
 
-ALIVE: Final = WATCH + 1  # a timer, beside those of a transfer
+ALIVE: Final = WATCH + 1  # timer ID, following those of `Transfer`
 ALIVE_S: Final = 1.0
 
 
 class Start(Transfer):
-    """The call to the first party."""
+    """The click-to-call INVITE to the first party."""
 
-    follower: Transfer | None = None  # of the call to the second one
+    follower: Transfer | None = None  # the transfer that calls the second party
 
     def hear(self, response: Message) -> None:
-        """An answer to the INVITE."""
+        """Handle a response to the first party's INVITE."""
         if response.status >= 300:
             if self.call is not None:
                 self.joints.home.acknowledge(self.call)
@@ -54,12 +54,12 @@ class Start(Transfer):
             self.answered(response)
 
     def stay(self) -> None:
-        """Note that somebody is at it."""
+        """Mark the plan as being worked on, and schedule the next heartbeat."""
         if self.joints.transfers.get(self.key) is self and self.note():
             self.worker.layer.timers.start(self.worker.now, ALIVE_S, self, ALIVE)
 
     def fire(self, timer: int, now: float) -> None:
-        """A moment that was waited for."""
+        """Handle the heartbeat timer or one of the transfer's timers."""
         if timer == ALIVE:
             self.outlive()
             self.stay()
@@ -67,7 +67,7 @@ class Start(Transfer):
             super().fire(timer, now)
 
     def answered(self, response: Message) -> None:
-        """Somebody has taken the call: he is on hold until the second party answers."""
+        """Handle the first party's 2xx: put it on hold until the second party answers."""
         tag, dialog = response.to_tag, self.dialog()
         if self.taker:
             demand = None if self.follower is None else self.follower.demand
@@ -96,9 +96,10 @@ class Start(Transfer):
         )
 
     def go_over(self, number: int, answer: bytes, offer: bytes) -> None:
-        """Let the second party be called; the ACK goes out with that (resuming.py).
+        """Switch the plan to calling the second party; the first party's ACK is sent with that.
 
-        It gets the `offer` of the first one, for many carriers refuse an INVITE without any.
+        The second party gets the first one's `offer`, because many carriers reject an INVITE
+        without SDP.
         """
         dialog, tag = self.dialog(), self.taker
         if dialog is None:
@@ -127,7 +128,7 @@ class Start(Transfer):
 
 
 def start(core: ProxyCore, dialog: Dialog, plan: Plan) -> None:
-    """Call the first party, at the expense of whichever of both is a user of ours."""
+    """Call the first party, billing the call to whichever party is a local user."""
     worker = core.worker
     joints: Joints = worker.features[CallTracker].joints
     wanted, here = parse(plan.refer), worker.identity.named(0, b"").partition(b";")[0]
@@ -142,7 +143,7 @@ def start(core: ProxyCore, dialog: Dialog, plan: Plan) -> None:
 
 
 def payer(worker: WorkerContext, invite: Message) -> User | None:
-    """The first of both who is a user of ours."""
+    """Return the first local user among an INVITE's Request-URI and From, or None."""
     for each in (invite.request_uri, invite.from_uri):
         uri = parse_uri(each)
         home = worker.registrar.rules.domains.home_of(uri.host)

@@ -1,14 +1,17 @@
-"""Who is to be moved waits at a media server until the new party answers: `transfer(music=…)`.
+"""Music on hold for the transferee until the transfer target answers: `transfer(music=…)`.
 
-The call there is one of its own, with nobody at its caller's end. To the transfer nothing changes.
+The call to the media server is a separate dialog without a real caller; the transfer itself is
+unaffected. The steps are:
 
-    INVITE to the media server; its offer goes to who waits, by a re-INVITE; his answer into the ACK
-    or, with `renegotiate`, he makes the offer; it goes into that INVITE, the answer into his ACK
-    who has asked for the transfer is put on hold, or his voice would be in the music
-    the new party answers: he is moved to it as ever, and the media server gets a BYE
-    it does not: who has asked for it makes an offer, which who waits gets by another re-INVITE
+1. The media server gets an INVITE. Its offer goes to the transferee in a re-INVITE, and the answer
+goes into the ACK. With `renegotiate`, the transferee makes the offer instead.
 
-What is sent stands in the Plan first, and the next worker sends the same again.
+2. The transferor is put on hold, so that its audio does not mix with the music.
+
+3. If the target answers, the transferee is connected as usual and the media server gets a BYE.
+Otherwise the transferor is asked for an offer, which another re-INVITE takes to the transferee.
+
+Each request is stored in the `Plan` before it is sent, so another worker can repeat it.
 """
 
 from __future__ import annotations
@@ -34,11 +37,11 @@ if TYPE_CHECKING:
     from proxy.core.request import ServerRequest
     from proxy.features.b2bua.transfer import Transfer
 
-HOLD_AFTER_S: Final = 1.0  # for most telephones hold before they transfer, or hang up after it
+HOLD_AFTER_S: Final = 1.0  # most phones hold before a transfer, or hang up right after it
 
 
 class Interlude(Timed):
-    """What this worker does about it: `moved` waits, in the call `key` if one has to be made."""
+    """The transferee's hold during a transfer; `key` is the media server's dialog, if any."""
 
     def __init__(self, transfer: Transfer, moved: End, key: bytes = b"") -> None:
         self.transfer = transfer
@@ -49,19 +52,19 @@ class Interlude(Timed):
         self.call: ServerRequest | None = None  # the INVITE to the media server
         self.taker = b""  # the media server's tag
         self.acknowledgement: Acknowledgement | None = None
-        self.is_asking = False  # who waits has yet to answer a re-INVITE
-        self.next: list[Callable[[], None]] = []  # what has to wait for that
-        self.said = b""  # what he has answered last
-        self.offer: Reinvite | None = None  # by which he comes back
+        self.is_asking = False  # a re-INVITE to the transferee is pending
+        self.next: list[Callable[[], None]] = []  # steps deferred until it completes
+        self.said = b""  # the transferee's latest SDP
+        self.offer: Reinvite | None = None  # asks the transferor for an offer after a failure
 
     def holds_up(self, step: Callable[[], None]) -> bool:
-        """Whether a step of the transfer has to wait; it comes later, then."""
+        """Defer `step` and return True if a re-INVITE to the transferee is pending."""
         if self.is_asking:
             self.next.append(step)
         return self.is_asking
 
     def forget(self) -> None:
-        """Nothing more comes."""
+        """Stop handling responses from the media server."""
         self.offer = None
         if self.call is not None:
             self.joints.home.hearers.pop(self.call.message.branch, None)
@@ -69,7 +72,7 @@ class Interlude(Timed):
     # -- the media server -------------------------------------------------------------------------
 
     def hear(self, response: Message) -> None:
-        """An answer to the INVITE."""
+        """Handle a response to the INVITE to the media server."""
         if response.status >= 300:
             if self.call is not None:
                 self.joints.home.acknowledge(self.call)
@@ -78,7 +81,7 @@ class Interlude(Timed):
             self.answered(response)
 
     def answered(self, response: Message) -> None:
-        """Somebody has taken the call: the first one plays, if that is still wanted."""
+        """Handle a media server's 2xx: connect the first one if still needed, end any other."""
         if response.to_tag == self.taker:
             if self.acknowledgement is not None:
                 self.acknowledgement.send()
@@ -101,11 +104,11 @@ class Interlude(Timed):
             self.send_off(said, connect)
 
     def turn_away(self, response: Message) -> Acknowledgement | None:
-        """Hang up on a media server."""
+        """Send ACK and BYE for a media server's unwanted 2xx."""
         return self.transfer.turn_away(response, None if self.call is None else self.call.message)
 
     def connect(self, response: Message, said: bytes, answer: bytes) -> None:
-        """Let the media server have the answer of who waits; without one it is not needed."""
+        """Send the transferee's SDP answer in the media server's ACK; hang up if there is none."""
         dialog = self.joints.open(self.key)
         if dialog is None:
             return
@@ -129,7 +132,7 @@ class Interlude(Timed):
             self.worker.layer.timers.start(self.worker.now, HOLD_AFTER_S, self, 0)
 
     def do_without(self) -> None:
-        """There is no music from there; perhaps an engine has some."""
+        """Continue without the media server, using the media relay's music if it has any."""
         if self.transfer.hold(self.do_without):
             return
         _, plan = self.transfer.opened()
@@ -139,10 +142,10 @@ class Interlude(Timed):
         if plan.left and not plan.held:
             self.transfer.entertain(self.moved, play)
 
-    # -- who has talked until then ----------------------------------------------------------------
+    # -- transferee and transferor ----------------------------------------------------------------
 
     def ask(self, invite: Callable[[bytes], None]) -> None:
-        """Let who waits make the offer by which the media server is called, if he wants to."""
+        """Ask the transferee for an offer, then call `invite` with it (empty if it has none)."""
 
         def offered(said: bytes, offer: bytes) -> None:
             _, plan = self.transfer.opened()
@@ -156,7 +159,7 @@ class Interlude(Timed):
         self.transfer.ask(self.held_up(offered))
 
     def send_off(self, offer: bytes, then: Then) -> None:
-        """Bring him where he waits; the Plan keeps the offer that he has taken."""
+        """Re-INVITE the transferee with the hold or music offer; store it if it is accepted."""
 
         def note(said: bytes, answer: bytes) -> None:
             if said:
@@ -166,16 +169,16 @@ class Interlude(Timed):
         self.bring("brought_as", offer, note)
 
     def renew(self, plan: Plan, text: bytes) -> None:
-        """Refresh his session, unless he has yet to answer something else."""
+        """Refresh the transferee's session, unless another re-INVITE is pending."""
         if not self.is_asking:
             Renewal(self.transfer, self.moved, plan, text, self.held_up(nothing)).begin()
 
     def bring(self, number: str, offer: bytes, then: Then) -> None:
-        """Let who waits hear where his media go from now on."""
+        """Send the transferee a re-INVITE with `offer`; `number` names the plan's CSeq field."""
         Reinvite(self.transfer, self.moved, number, offer, self.held_up(then)).begin()
 
     def held_up(self, then: Then) -> Then:
-        """Let the transfer wait until he has answered."""
+        """Defer further transfer steps until the returned wrapper of `then` is called."""
 
         def go_on(said: bytes, answer: bytes) -> None:
             self.is_asking = False
@@ -188,7 +191,7 @@ class Interlude(Timed):
         return go_on
 
     def fire(self, timer: int, now: float) -> None:
-        """Put who has asked for the transfer on hold, if he is still there."""
+        """Put the transferor on hold if it is still in the call."""
         _, plan = self.transfer.opened()
         if plan is not None and plan.step == CALLING and plan.has_both:
             leaver, held = plan.leaver(self.transfer.key), on_hold(self.said)
@@ -196,17 +199,17 @@ class Interlude(Timed):
             Reinvite(self.transfer, leaver, "held_off_as", held, self.held_off).begin()
 
     def held_off(self, said: bytes, answer: bytes) -> None:
-        """He has taken that, or does not want to."""
+        """Note that the transferor's hold re-INVITE has completed, whether accepted or not."""
         self.transfer.is_holding = False
 
     def give_back(self, plan: Plan) -> None:
-        """The new party does not come: both who have talked before do so again."""
+        """Reconnect transferee and transferor after the transfer has failed."""
         leaver = plan.leaver(self.transfer.key)
         self.offer = Reinvite(self.transfer, leaver, "asked_as", b"", self.offered)
         self.offer.begin()
 
     def offered(self, said: bytes, offer: bytes) -> None:
-        """Who gets him back has made an offer; without one nobody is there any more."""
+        """Pass the transferor's offer on to the transferee; end the call if there is none."""
         if offer:
             self.bring("returned_as", offer, self.returned)
         else:
@@ -214,7 +217,7 @@ class Interlude(Timed):
             self.joints.end(self.transfer.key, EndReason.UPSTREAM_BYE)
 
     def returned(self, said: bytes, answer: bytes) -> None:
-        """He has taken it, or does not want to."""
+        """Send the transferee's answer in the transferor's ACK, and close the transfer."""
         if self.offer is not None:
             self.offer.acknowledge(answer or on_hold(self.offer.said))
         self.transfer.close()

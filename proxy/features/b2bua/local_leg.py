@@ -1,8 +1,8 @@
-"""The callee that this server is itself, of a caller who waits.
+"""The server acting as the callee (UAS) of a parked or waiting caller.
 
-To everything else he is somebody who has taken the call: it can be transferred, shows on lamps, and
-has its record and its profiles. What he answers stands here, and what he is told by requests that
-never leave the server. All he knows is in the call's record, so any worker is he.
+To all other code this is an ordinary answered call: it can be transferred, shows in BLF, and has a
+CDR and profiles. This module generates the callee's responses and handles server-generated requests
+to it internally. All state is in the dialog record, so any worker can act as this callee.
 """
 
 from __future__ import annotations
@@ -47,17 +47,17 @@ Hear = Callable[[Message], bool]
 
 
 class OwnSide:
-    """What one worker says as such a callee."""
+    """One worker's built-in UAS, which answers parked and waiting calls."""
 
     def __init__(self, calls: MovedCalls) -> None:
         self.calls = calls
         self.worker = calls.worker
-        self.repeated: dict[bytes, Repetition] = {}  # answers that want an ACK
+        self.repeated: dict[bytes, Repetition] = {}  # 2xx responses that await an ACK
 
-    # -- what callers say -------------------------------------------------------------------------
+    # -- requests from callers --------------------------------------------------------------------
 
     def take(self, request: ServerRequest, dialog: Dialog, parked: Parked) -> None:
-        """Answer the INVITE that has made a call."""
+        """Answer the initial INVITE of a call that is parked or waits."""
         relay, media = request.relaying, self.worker.features.get(Anchoring)
         parked.tag = self.worker.signer.own_branch(b"waits " + dialog.key)[len(BRANCH_COOKIE) :]
         dialog.change(partial(note, parked=parked))
@@ -70,11 +70,13 @@ class OwnSide:
             self.send(request, said)
 
         self.answer(request, dialog, dialog, media, respond)
-        if request.answered == 200:  # else the call ends with the policy, and its place is free
+        if request.answered == 200:  # otherwise the call ends with the policy, freeing its slot
             relay.dialog = None
 
     def within(self, relay: Relay, dialog: Dialog, ours: Dialog) -> int:
-        """Answer a request within a call, perhaps another than ours; its status."""
+        """Handle an in-dialog request, possibly from the leg bridged to `ours`; return its
+        status.
+        """
         message = relay.message
         if message.method in NOT_TAKEN:
             return 405
@@ -97,12 +99,12 @@ class OwnSide:
         media: Anchoring | None,
         respond: Respond,
     ) -> None:
-        """Make the 200 to a request as who is behind us would; engines see it as any other."""
+        """Build the 200 for an INVITE or UPDATE, passing both through the media relay as usual."""
         relay, identity = request.relaying, self.worker.identity
         if not may_hear(request.message):
             request.refuse(488)
             return
-        request.answered = 200  # nobody else is to answer it meanwhile
+        request.answered = 200  # prevents another response meanwhile
         target = target_for(b"sip:" + identity.named(relay.listener, b""))
         built = parse(relay.build(target, relay.branch(target, 0), relay.listener, 0))
 
@@ -120,13 +122,13 @@ class OwnSide:
         passed(media, dialog, request.message, reply)
 
     def said(self, request: Message, offer: bytes, ours: Dialog, listener: int) -> Message:
-        """The 200 to a request, with a description where there has to be one."""
+        """Build the 200 response to a request, with SDP where one is required."""
         parked = parked_in(ours.payload) or Parked()
         identity, media = self.worker.identity, self.worker.features.get(Anchoring)
         headers, body = b"Contact: <sip:%b>\r\n" % identity.named(listener, b""), b""
         if offer or request.method == "INVITE":
             has_music = media is not None and bool(media.music) and is_anchored(ours)
-            is_heard = has_music or bool(parked.wanted)  # who fetches somebody hears him soon
+            is_heard = has_music or bool(parked.wanted)  # a retrieving party gets audio soon
             body = silence(offer, identity.shown[listener], request.cseq, is_heard)
             if parked.told and offer == parked.offer:
                 body = parked.told
@@ -135,7 +137,7 @@ class OwnSide:
         return parse(made)
 
     def send(self, request: ServerRequest, said: Message) -> None:
-        """Send such an answer, until its ACK comes."""
+        """Send a 200 response; for an INVITE, retransmit it until the ACK arrives."""
         server, layer = request.server, self.worker.layer
         if server is None:
             return
@@ -147,20 +149,20 @@ class OwnSide:
             layer.timers.start(self.worker.now, layer.t1, repetition, 0)
 
     def acknowledged(self, ack: Message, dialog: Dialog) -> None:
-        """The ACK has come."""
+        """Handle the caller's ACK: stop retransmitting the 2xx and start the wait."""
         self.repeated.pop(name_of(ack), None)
         dialog.acknowledged(True)
         self.begin(dialog)
 
     def has_missed_ack(self, dialog: Dialog, parked: Parked) -> bool:
-        """Whether the ACK of a call has died with a worker: nobody sends the answer again."""
+        """Return True if a call's ACK was lost in a worker crash and no 2xx is being resent."""
         record = dialog.record()
         name = b"%b %b %d" % (record.call_id, caller_of(dialog), record.invite_cseq)
         since_s = (self.worker.wall_ms - record.answered_ms) / 1000
         is_late = PLAN_S <= since_s < self.worker.layer.transaction_timeout
         return lacks_ack(record, parked) and is_late and name not in self.repeated
 
-    # -- what the server says to itself -----------------------------------------------------------
+    # -- server-generated requests to the built-in UAS --------------------------------------------
 
     def hear(
         self,
@@ -171,7 +173,7 @@ class OwnSide:
         body: bytes,
         tell: Hear | None = None,
     ) -> None:
-        """What would go to the callee, if that was somebody else; `tell` gets an answer."""
+        """Handle a server-generated request to the built-in UAS; `tell` receives the response."""
         dialog = self.calls.open(record.key)
         parked = None if dialog is None else parked_in(dialog.payload)
         if dialog is None or parked is None:
@@ -187,7 +189,7 @@ class OwnSide:
             vacate(dialog)
 
     def begin(self, dialog: Dialog) -> None:
-        """The caller is there: he hears something, or gets whom he has come for."""
+        """Start music on hold for the caller, or continue the retrieval that it called for."""
         parked = parked_in(dialog.payload)
         if parked is not None and parked.wanted:
             self.calls.own.look(dialog.key)
@@ -196,19 +198,19 @@ class OwnSide:
 
 
 class Repetition(Timed):
-    """A 2xx, which its sender repeats until the ACK comes (RFC 3261 §13.3.1.4)."""
+    """Retransmission of a 2xx until its ACK arrives (RFC 3261 §13.3.1.4)."""
 
     def __init__(
         self, repeated: dict[bytes, Repetition], name: bytes, datagram: bytes, server: Transaction
     ) -> None:
-        self.repeated = repeated  # as long as it stands there
+        self.repeated = repeated  # retransmission stops when the entry is removed
         self.name = name
         self.datagram = datagram
         self.server = server
         self.waited: float = server.layer.t1
 
     def fire(self, timer: int, now: float) -> None:
-        """Send it again, unless that has become needless."""
+        """Retransmit the 2xx, unless it was acknowledged or 64*T1 has passed."""
         layer = self.server.layer
         if self.repeated.get(self.name) is not self:
             return
@@ -216,37 +218,37 @@ class Repetition(Timed):
             del self.repeated[self.name]
             return
         layer.send(self.datagram, self.server.address, self.server.listener)
-        pause = min(self.waited + layer.t1, layer.t2)  # twice the last one
+        pause = min(self.waited + layer.t1, layer.t2)  # twice the previous interval
         self.waited += pause
         layer.timers.start(now, pause, self, 0)
 
 
 def passed(media: Anchoring | None, dialog: Dialog, message: Message, go_on: Respond) -> None:
-    """Let the engines of a call see a message, if it has any."""
+    """Pass a message through the call's media relay, if any, then call `go_on` with it."""
     if media is None or not media.describe(dialog, message, lambda seen: go_on(seen or message)):
         go_on(message)
 
 
 def may_hear(message: Message) -> bool:
-    """Whether its sender offers sound, or wants an offer."""
+    """Return True if a message offers audio or has no SDP offer."""
     offer = description_of(message)
     return not offer or b"m=audio " in offer
 
 
 def name_of(message: Message) -> bytes:
-    """What an INVITE, its answer and its ACK have in common."""
+    """Return the key that an INVITE shares with its response and its ACK."""
     return b"%b %b %d" % (message.call_id, message.from_tag, message.cseq)
 
 
 def note(record: DialogRecord, parked: Parked | None) -> bool:
-    """Write into a record what its caller waits for."""
+    """Store the parking state in a dialog record; None clears it."""
     record.parked = b"" if parked is None else parked.encode()
     mark(record)
     return True
 
 
 def vacate(dialog: Dialog) -> None:
-    """Nobody waits at a place any more."""
+    """Clear a dialog's parking state and free its slot."""
     dialog.change(partial(note, parked=None))
     for name, value in dialog.profiles():
         if name == PARKED:
@@ -254,7 +256,7 @@ def vacate(dialog: Dialog) -> None:
 
 
 def is_ours(dialog: Dialog) -> bool:
-    """Whether what a caller says within a call comes to ourselves."""
+    """Return True if the caller's in-dialog requests are addressed to the built-in UAS."""
     parked = parked_in(dialog.payload) if dialog.from_caller else None
     if parked is None or leg_string(dialog.payload, dialog.leg, LEG_TAG) != parked.tag:
         return False

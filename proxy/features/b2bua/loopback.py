@@ -1,4 +1,4 @@
-"""Requests that a worker sends to itself: the policy decides about them as about any other."""
+"""Loopback for requests that a worker sends to itself; the policy routes them as usual."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ Hear = Callable[[Message], None]
 
 
 class Home(Timed):
-    """Who hears the answers to these requests, by their branches."""
+    """Injects server-generated requests and dispatches their responses by Via branch."""
 
     def __init__(self, worker: WorkerContext) -> None:
         self.worker = worker
@@ -28,12 +28,12 @@ class Home(Timed):
         worker.layer.come_home = self.take
 
     def take(self, datagram: bytes) -> None:
-        """An answer: it is looked at when whoever gives it has done with it."""
+        """Queue a response, to be dispatched after its sender's code has returned."""
         self.worker.layer.timers.start(self.worker.now, 0.0, self, 0)
         self.came.append(datagram)
 
     def fire(self, timer: int, now: float) -> None:
-        """Let the answers be heard."""
+        """Dispatch the queued responses to their handlers."""
         while self.came:
             message = as_meant(self.worker.signer, parse(self.came.pop(0)))
             hear = self.hearers.get(message.branch)
@@ -41,7 +41,7 @@ class Home(Timed):
                 hear(message)
 
     def receive(self, request: ServerRequest, receiver: Address, hear: Hear) -> None:
-        """Let a request of ours come in, whose answers are made for `receiver`."""
+        """Create a server transaction for a local request; responses are built for `receiver`."""
         message, relay = request.message, request.relaying
         relay.top_via = message.value(message.first_of(VIA))
         relay.origin = message.via.host
@@ -49,6 +49,6 @@ class Home(Timed):
         self.hearers[message.branch] = hear
 
     def acknowledge(self, request: ServerRequest) -> None:
-        """The ACK of a failure."""
+        """Acknowledge a non-2xx final response to an injected INVITE."""
         if request.server is not None:
             self.worker.layer.drive(request.server, ACK, None, self.worker.now)

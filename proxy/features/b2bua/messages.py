@@ -1,4 +1,4 @@
-"""Requests of ours in the name of one side, as engines have to see them, and ACKs that wait."""
+"""Helpers for server-generated in-dialog messages: media relay input and ACKs for 2xx."""
 
 from __future__ import annotations
 
@@ -10,14 +10,14 @@ from proxy.dialog.local_requests import Content, Way, request_within, way_to
 from proxy.sip.address import Address
 from proxy.sip.message import Message, parse
 
-PAUSE_S: Final = 2.1  # before a re-INVITE is repeated that has crossed another (§14.1)
+PAUSE_S: Final = 2.1  # delay before retrying a re-INVITE after glare (§14.1)
 NO_VIA: Final = b"Via: SIP/2.0/UDP 127.0.0.1;branch=z9hG4bK-engine\r\n"
 
 
 def within(
     record: DialogRecord, leg: Leg, to_caller: bool, method: str, number: int, body: bytes
 ) -> Message:
-    """A request of ours as an engine has to see it."""
+    """Build an in-dialog request that is only passed to the media relay, never sent."""
     side = record.caller if to_caller else leg
     content = Content(b"", body)
     return parse(
@@ -26,12 +26,12 @@ def within(
 
 
 class Acknowledgement(ClientRequest):
-    """The ACK of a 2xx, which is sent as often as that comes."""
+    """The ACK for a 2xx, which is resent for each retransmission of the 2xx."""
 
     way: Way
 
     def send(self) -> None:
-        """Send it, or send it again."""
+        """Send or resend the ACK."""
         self.send_to(self.way.next_hop, self.way.socket)
 
     def _send(self, address: Address) -> None:

@@ -1,12 +1,12 @@
-"""What the new party of a transfer is offered: the last description of who is to talk to it.
+"""SDP offer/answer in a transfer: the transfer target is offered the transferee's latest SDP.
 
-So its INVITE is one that every carrier takes. Who is moved hears of it only when it has answered,
-and may then name another port or other codecs than before. In that case the new party gets a
-re-INVITE with them. If that makes it name another port as well, or if the policy wants it from the
-start, who is moved is asked for an offer, which the new party answers: then both know the same.
+Every carrier accepts such an INVITE. The transferee is re-INVITEd only after the target answers,
+and may then choose another port or other codecs. In that case the target gets a re-INVITE with
+them. If the target then changes its port too, or if the policy requests it from the start, the
+transferee is asked for an offer that the target answers.
 
-Encrypted media and ICE have keys for one answer alone, so they are offered by the new party, whose
-INVITE has no description then (RFC 3261 §13.2.1). The same holds where none is known.
+SRTP keys and ICE credentials are valid for one answer only. If they are used, or no SDP is known,
+the INVITE has no offer and the target makes one (RFC 3261 §13.2.1).
 """
 
 from __future__ import annotations
@@ -33,12 +33,12 @@ if TYPE_CHECKING:
     from proxy.features.b2bua.transfer import Transfer
 
 FOR_ONE: Final = re.compile(rb"(?m)^a=(?:crypto|fingerprint|ice-ufrag|candidate):")
-NUMBERS: Final = re.compile(rb"(?m)^a=rtpmap:(\S+ [^/\r\n]+)")  # of codecs
+NUMBERS: Final = re.compile(rb"(?m)^a=rtpmap:(\S+ [^/\r\n]+)")  # payload type and codec name
 PENDING: Final = 491
 
 
 def offer_of(dialog: Dialog, end: End) -> bytes:
-    """What somebody in a call has said last, as an offer to another; empty: nothing of use."""
+    """Return a party's latest SDP as an offer for another call; empty if it is not reusable."""
     record = dialog.record()
     if is_carried(dialog):
         tag = caller_of(dialog) if end.is_caller else end.tag
@@ -49,11 +49,11 @@ def offer_of(dialog: Dialog, end: End) -> bytes:
     places = parse_description(text).addresses
     if not places or FOR_ONE.search(text) or not set(places).isdisjoint(NOWHERE):
         return b""
-    return DIRECTION.sub(b"", text)  # he may be on hold until now
+    return DIRECTION.sub(b"", text)  # the party may be on hold
 
 
 def is_as_told(said: bytes, told: bytes, chosen: bytes) -> bool:
-    """Whether somebody is where another was told, and takes all that this one has chosen."""
+    """Return True if the SDP `said` has the same transport as `told` and all codecs of `chosen`."""
     streams = [parse_description(each).streams for each in (said, told, chosen)]
     if len({len(each) for each in streams}) > 1:
         return False
@@ -69,9 +69,9 @@ def is_as_told(said: bytes, told: bytes, chosen: bytes) -> bool:
 
 
 def is_answer(said: bytes, offer: bytes) -> bool:
-    """Whether a description can stand for the answer to an offer: it takes just that.
+    """Return True if an SDP can serve as the answer to `offer`: same streams and codecs.
 
-    By the same numbers as well, for not every phone listens to others than it sends.
+    Payload types must match too, because some phones receive only those that they send.
     """
     taken, offered = (
         [(each.kind, each.protocol, each.direction, {*each.codecs}) for each in found.streams]
@@ -81,7 +81,7 @@ def is_answer(said: bytes, offer: bytes) -> bool:
 
 
 def has_moved(said: bytes, before: bytes) -> bool:
-    """Whether somebody wants media elsewhere than before."""
+    """Return True if two SDPs differ in any media address or port."""
     places = [
         [(stream.port, stream.address) for stream in parse_description(each).streams]
         for each in (said, before)
@@ -90,10 +90,10 @@ def has_moved(said: bytes, before: bytes) -> bool:
 
 
 class Demand(Reinvite):
-    """The re-INVITE by which who is moved is asked for an offer; its ACK brings the answer.
+    """A re-INVITE without SDP that asks the transferee for an offer; the ACK has the answer.
 
-    Until then the offer is open: the Plan has `held_as`, and nothing `held`. The new party answers
-    it, or the media server where he waits, or he is on hold.
+    While the offer is open, `Plan.held_as` is set and `Plan.held` is empty. The answer comes from
+    the transfer target or the music-on-hold server, or it is a hold answer.
     """
 
     def __init__(self, transfer: Transfer, moved: End, then: Then) -> None:
@@ -101,7 +101,7 @@ class Demand(Reinvite):
         self.is_settled = False
 
     def answer(self, text: bytes, then: Callable[[], None]) -> bool:
-        """Let him have the answer; False: he has one or has offered nothing, or is gone."""
+        """Send the SDP answer in the ACK; return False if no offer is open or the call is gone."""
         found = self.transfer.joints.found(self.end)
         has_refused = self.reply is not None and not self.said
         if found is None or self.is_settled or has_refused:
@@ -119,13 +119,13 @@ class Demand(Reinvite):
         return True
 
     def acknowledge(self, answer: bytes) -> None:
-        """Send the ACK, which stands in the Plan first."""
+        """Store the SDP answer in the plan, then send the ACK."""
         if self.transfer.note(held=answer, brought_as=self.cseq):
             super().acknowledge(answer)
 
 
 def demanded(transfer: Transfer, said: bytes, offer: bytes) -> None:
-    """Who is moved has made an offer to the new party, or does not want to."""
+    """Pass the transferee's offer on to the transfer target, or fail the transfer with 488."""
     reply = None if transfer.demand is None else transfer.demand.reply
     if offer and reply is not None:
         transfer.bring_answer(reply)
@@ -134,13 +134,13 @@ def demanded(transfer: Transfer, said: bytes, offer: bytes) -> None:
 
 
 class Move(Reinvite):
-    """The re-INVITE by which who is moved hears of the new party."""
+    """The re-INVITE that gives the transferee the transfer target's SDP."""
 
     def __init__(self, transfer: Transfer, moved: End, offer: bytes) -> None:
         super().__init__(transfer, moved, "moved_as", offer, partial(left_alone, transfer))
 
     def report(self, status: int) -> None:
-        """It is over. If it has crossed another, that may come first."""
+        """Handle the final status: continue, fail the transfer, or back off after glare."""
         reply = self.reply
         if status == PENDING:
             self.transfer.pause()
@@ -155,18 +155,18 @@ class Move(Reinvite):
 
 
 def left_alone(transfer: Transfer, said: bytes, answer: bytes) -> None:
-    """Who was to be moved has hung up."""
+    """Fail the transfer with 481 because the transferee has hung up."""
     transfer.give_up(b"481 Call/Transaction Does Not Exist")
 
 
 class Correction(Reinvite):
-    """The re-INVITE to a new party that was told something else of who is moved."""
+    """The re-INVITE that corrects the transfer target's copy of the transferee's SDP."""
 
     def __init__(self, transfer: Transfer, plan: Plan) -> None:
         super().__init__(transfer, plan.newcomer, "agreed_as", plan.said, partial(agreed, transfer))
 
     def report(self, status: int) -> None:
-        """It is over. If it has crossed another, that may come first."""
+        """Handle the final status; after glare, back off and retry."""
         _, plan = self.transfer.opened()
         if plan is None or plan.step != AGREEING:
             return
@@ -177,7 +177,7 @@ class Correction(Reinvite):
 
 
 def correct(transfer: Transfer, text: bytes) -> None:
-    """Let the new party hear what who is moved says instead, or ask it, if it has called."""
+    """Send the transferee's changed SDP to the target; if attended, request a new offer."""
     _, plan = transfer.opened()
     if plan is not None and plan.is_known:
         transfer.advance(TransferEvent.TARGET_OFFER_NEEDED, offer=b"", offered=b"")
@@ -190,7 +190,7 @@ def correct(transfer: Transfer, text: bytes) -> None:
 
 
 def agreed(transfer: Transfer, said: bytes, answer: bytes) -> None:
-    """The new party has heard it; who is moved has to hear if it is elsewhere now."""
+    """Handle the target's answer: bridge the calls, or renegotiate if its media moved."""
     _, plan = transfer.opened()
     if plan is None:
         return

@@ -1,11 +1,12 @@
-"""Parking places: what `request.park()` and `request.fetch()` do.
+"""Call parking and retrieval: the implementation of `request.park()` and `request.fetch()`.
 
-Who is parked has called this server, or was moved to it by a transfer (own_side.py). Who fetches
-him calls it as well. Then both are joined, as if the server had talked to either and transferred
-one to the other (consulting.py).
+The parked party has called the server or was transferred to it (`OwnSide`). The retrieving party
+calls the server too. The two calls are then bridged as in an attended transfer with the server as
+transferor.
 
-If both take the same media, who fetches him is told at once where he is, and only he who waits gets
-a re-INVITE. Else, or if that one is elsewhere now, both do.
+If both parties use the same codecs, the retrieving party gets the parked party's SDP at once and
+only the parked party is re-INVITEd. Otherwise, or if the parked party's media address has changed,
+both are.
 """
 
 from __future__ import annotations
@@ -48,13 +49,13 @@ if TYPE_CHECKING:
     from proxy.features.b2bua.bridges import Joints
 
 BUSY: Final = 486
-HANG_UP: Final = b"on_hang_up"  # in the place of who has asked for a call
+HANG_UP: Final = b"on_hang_up"  # recorded instead of the transferor
 LONGEST_S: Final = 86_400
 FOR_EVER_S: Final = 10 * 365 * LONGEST_S
 
 
 def park(request: ProxyRequest, place: bytes, seconds: int, back_to: bytes, music: bytes) -> bool:
-    """Let a caller wait at a place; False: somebody else does."""
+    """Park a caller in the slot `place`; return False if the slot is occupied."""
     if not 1 <= seconds <= LONGEST_S:
         raise ValueError(f"somebody waits for 1 to {LONGEST_S} seconds, not {seconds!r}")
     for each in filter(None, (back_to, music)):
@@ -79,7 +80,7 @@ def park(request: ProxyRequest, place: bytes, seconds: int, back_to: bytes, musi
 
 
 def go_on_with(request: ProxyRequest, uri: bytes) -> None:
-    """Once who is called hangs up, call somebody else for the caller."""
+    """Arrange to connect the caller to `uri` when the callee hangs up."""
     if not is_callable(uri):
         raise ValueError(f"nobody can be called at {uri!r}")
     dialog = begun(request)
@@ -89,14 +90,14 @@ def go_on_with(request: ProxyRequest, uri: bytes) -> None:
 
 
 async def fetch(request: ProxyRequest, place: bytes, strangers: bool) -> bool:
-    """Let who calls talk to who waits at a place; False: nobody does."""
+    """Connect the caller to the call parked in the slot `place`; False if the slot is empty."""
     taker = await authenticate(request) if needs_authentication(request) else None
     if is_refused(request, taker, strangers):
         return True
     joints: Joints = calls_of(request).joints
     waiting, message = waiting_at(joints, named(request, place)), request.message
     if waiting is None or waiting.key == key_of(message.call_id, message.from_tag):
-        return False  # or he does himself, and this worker decides again for one that has died
+        return False  # or it holds this very call, whose INVITE is being rerun after a worker crash
     dialog = begun(request)
     if dialog is None:
         return True
@@ -109,7 +110,7 @@ async def fetch(request: ProxyRequest, place: bytes, strangers: bool) -> bool:
 
 
 def calls_of(request: ProxyRequest) -> CallTracker:
-    """What tracks calls here."""
+    """Return the worker's `CallTracker`; raise RuntimeError if dialog tracking is off."""
     calls: CallTracker | None = request.worker.features.get(CallTracker)
     if calls is None:
         raise RuntimeError("park(), fetch() and on_hang_up() need [dialog] enabled = true")
@@ -117,7 +118,7 @@ def calls_of(request: ProxyRequest) -> CallTracker:
 
 
 def begun(request: ProxyRequest) -> Dialog | None:
-    """The call that an INVITE sets up; None: it has been answered, for there is no room."""
+    """Create the dialog of an initial INVITE; reply 503 and return None if the table is full."""
     calls, relay = calls_of(request), request.relaying
     if request.method != "INVITE" or request.in_dialog:
         raise ValueError("who is in a call is parked by a transfer; only a new INVITE can be")
@@ -129,13 +130,13 @@ def begun(request: ProxyRequest) -> Dialog | None:
 
 
 def named(request: ProxyRequest, place: bytes) -> bytes:
-    """A place as a user of the domain that is called."""
+    """Return a parking slot's AoR in the called domain."""
     domains = request.worker.registrar.rules.domains
     return domains.aor(parse_uri(uri_with(request.uri, place, None, None)))
 
 
 def waiting_at(joints: Joints, place: bytes) -> Dialog | None:
-    """The call of who waits at a place, unless he is being fetched, or another node has him."""
+    """Return the call parked in a slot, unless it is being retrieved or is on another node."""
     store = joints.tracker.store
     key = store.profiles.key(PARKED, place)
     for hash32 in store.profiles.table.list_dialogs(key):
@@ -149,13 +150,14 @@ def waiting_at(joints: Joints, place: bytes) -> Dialog | None:
             plan = plan_in(found.payload)
             if plan is not None and not plan.has_new_caller(name):
                 continue
-            if callee_of(found.record(), parked):  # else it still rings at who is to play
+            # otherwise it is still ringing at the media server
+            if callee_of(found.record(), parked):
                 return found
     return None
 
 
 def is_arriving(joints: Joints, dialog: Dialog) -> bool:
-    """Whether the transfer that brings a caller to a place is not over: the next has to wait."""
+    """Return True while the transfer that parks a call is still in progress."""
     plan, joint = plan_in(dialog.payload), joint_in(dialog.payload)
     if plan is not None:
         return plan.has_new_caller(dialog.key)
@@ -165,14 +167,14 @@ def is_arriving(joints: Joints, dialog: Dialog) -> bool:
 
 
 def last_said(waiting: Dialog) -> bytes:
-    """How who waits has described his media last; empty: nothing of use."""
+    """Return the parked party's latest SDP, or empty bytes if it is not reusable."""
     parked = parked_in(waiting.payload) or Parked()
     tag = callee_of(waiting.record(), parked)
     return offer_of(waiting, End(waiting.key, waiting.did, tag, True))
 
 
 def look_after(joints: Joints, dialog: Dialog, parked: Parked) -> None:
-    """He has waited long enough, or has come to fetch somebody, or nobody has seen his ACK."""
+    """Run a waiting call's due action: assume a lost ACK, retrieve, or recall on timeout."""
     if joints.own_side.has_missed_ack(dialog, parked):
         dialog.change(take_for_up)
         joints.own_side.begin(dialog)
@@ -186,13 +188,13 @@ def look_after(joints: Joints, dialog: Dialog, parked: Parked) -> None:
 
 
 def take_for_up(record: DialogRecord) -> bool:
-    """Note that a call is up whose ACK nobody has seen."""
+    """Mark a dialog as confirmed although its ACK was never seen."""
     presume_ack(record)
     return True
 
 
 def call_for(joints: Joints, dialog: Dialog, parked: Parked) -> bool:
-    """Call whom he gets next; False: that is nobody."""
+    """Transfer a waiting caller to its recall target; return False if there is none."""
     target, wall = parked.back_to or who_parked(dialog.record()), joints.worker.wall
     if not target:
         return False
@@ -215,12 +217,12 @@ def call_for(joints: Joints, dialog: Dialog, parked: Parked) -> bool:
 
 
 def callee_of(record: DialogRecord, parked: Parked) -> bytes:
-    """The tag of whom a caller waits with: ours, or that of who plays to him."""
+    """Return the tag of a waiting caller's callee: the server's own or the media server's."""
     return parked.tag or next((leg.tag for leg in record.callees if leg.is_confirmed), b"")
 
 
 def who_parked(record: DialogRecord) -> bytes:
-    """Who has left a caller at a place; empty: nobody, or a command."""
+    """Return the URI of the user who parked a call; empty if unknown or parked by a command."""
     if record.transferred_by:
         return b"sip:" + record.transferred_by if b"@" in record.transferred_by else b""
     if is_there(record, True):
@@ -230,12 +232,12 @@ def who_parked(record: DialogRecord) -> bytes:
 
 
 def connect(joints: Joints, dialog: Dialog, parked: Parked) -> None:
-    """Have who waits moved to who has come for him, and who is let go if that is too late."""
+    """Start bridging the parked call to the retrieving call, or end the latter if too late."""
     waiting = joints.open(parked.wanted)
     there = None if waiting is None else parked_in(waiting.payload)
     if waiting is not None and waiting.is_live and there is not None:
         if is_arriving(joints, waiting):
-            return  # the call of who has come stays due
+            return  # the retrieving call stays due and is retried
         tag = callee_of(waiting.record(), there)
         plan = Plan(ASKING, tag=tag, silent=1, is_known=1, new=dialog.key)
         plan.callee, plan.open_callee = parked.tag, 1

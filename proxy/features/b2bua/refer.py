@@ -1,4 +1,4 @@
-"""What a REFER asks for (RFC 3515), and the INVITE that comes of it."""
+"""REFER parsing (RFC 3515), and construction of the resulting INVITE and NOTIFYs."""
 
 from __future__ import annotations
 
@@ -17,20 +17,21 @@ from proxy.sip.headers import parse_name_addr, renamed
 from proxy.sip.message import Message
 from proxy.sip.uri import parse_uri, uri_with
 
-NUMBER: Final = 1  # the CSeq of the INVITE: its From tag is new
+NUMBER: Final = 1  # can start at 1 because the From tag is new
 
 
 class Wish(NamedTuple):
-    """Who is to be called, and the call that the new one replaces, if it does (RFC 3891)."""
+    """The content of Refer-To: the transfer target's URI and optional Replaces (RFC 3891)."""
 
     uri: bytes
     replaces: bytes = b""
 
 
 def wish_in(refer: Message, domains: Domains) -> Wish | None:
-    """What Refer-To wants; None: nothing that makes sense, or no call.
+    """Parse a REFER's Refer-To; return None if it is invalid or does not ask for an INVITE.
 
-    Many phones put their own host behind the number that somebody has typed in: ours is meant.
+    Many phones append their own host to the number that the user entered; it is replaced by the
+    sender's domain.
     """
     value = refer.header(REFER_TO)
     if value is None:
@@ -52,7 +53,7 @@ def wish_in(refer: Message, domains: Domains) -> Wish | None:
 
 
 def is_callable(uri: bytes) -> bool:
-    """Whether an INVITE can be for a URI."""
+    """Return True if `uri` is a valid SIP or SIPS URI."""
     try:
         return parse_uri(uri).is_sip
     except BadMessage:
@@ -60,20 +61,20 @@ def is_callable(uri: bytes) -> bool:
 
 
 def contact_in(value: bytes) -> bytes:
-    """The URI in a Contact."""
+    """Return the URI of a Contact header value."""
     return parse_name_addr(value).uri
 
 
 def without_method(uri: bytes) -> bytes:
-    """A URI without the parameter that says what is to be sent there."""
+    """Return a URI without its `method` parameter."""
     head, *params = uri.split(b";")
     return b";".join([head, *(each for each in params if not each.lower().startswith(b"method="))])
 
 
 def replaces_in(headers: bytes) -> bytes:
-    """The Replaces among the headers of a URI (RFC 3261 §19.1.1); empty: there is none.
+    """Return the unescaped Replaces value from URI headers (RFC 3261 §19.1.1), or empty bytes.
 
-    ValueError if it would be no single line.
+    Raises ValueError if it contains line breaks or control characters.
     """
     for each in headers.split(b"&"):
         name, _, value = each.partition(b"=")
@@ -85,12 +86,12 @@ def replaces_in(headers: bytes) -> bytes:
 
 
 def wants_no_news(refer: Message) -> bool:
-    """Whether its sender does not want to hear how it goes (RFC 4488)."""
+    """Return True if a REFER has `Refer-Sub: false` (RFC 4488)."""
     return any(value.strip().lower() == b"false" for value in refer.named(b"Refer-Sub"))
 
 
 def moved_name(refer: Message, record: DialogRecord, end: End) -> bytes:
-    """The name and address of who is moved, as the sender of the REFER has seen him."""
+    """Return the transferee's display name and URI as the transferor saw them."""
     caller = record.mangled_from_uri or record.from_uri
     uri = caller if end.is_caller else record.to_uri
     shown = refer.to_addr.display if refer.to_addr.uri == uri else None
@@ -106,7 +107,7 @@ def invite_for(
     via: bytes,
     offer: bytes,
 ) -> bytes:
-    """The INVITE to the new party, from who is moved; without an offer that party makes one."""
+    """Build the INVITE from the transferee to the transfer target; `offer` may be empty."""
     lines = [
         b"INVITE %b SIP/2.0\r\n" % wish.uri,
         via,
@@ -117,7 +118,8 @@ def invite_for(
         b"CSeq: %d INVITE\r\n" % NUMBER,
         b"Contact: <%b>\r\n" % contact,
         ALLOW,
-        b"Referred-By: <%b>\r\n" % refer.from_uri if refer.has(REFER_TO) else b"",  # or a command
+        # omitted for a command
+        b"Referred-By: <%b>\r\n" % refer.from_uri if refer.has(REFER_TO) else b"",
         b"Replaces: %b\r\n" % wish.replaces if wish.replaces else b"",
         b"Content-Type: application/sdp\r\n" if offer else b"",
         b"Content-Length: %d\r\n\r\n%b" % (len(offer), offer),
@@ -126,9 +128,10 @@ def invite_for(
 
 
 def plan_of(leaver: End, target: bytes, chance: bytes, command: bytes, moved: bytes = b"") -> Plan:
-    """What nobody in the call wants, with a request in the place of a REFER; `chance` names it.
+    """Build the plan for a server-initiated transfer, with a synthetic REFER.
 
-    `moved` is the name and address by which the new party sees who is moved, if not by his own.
+    `chance` is a unique token for its tag and branch. `moved` overrides the name and URI under
+    which the target sees the transferee.
     """
     call_id = leaver.key.split(b"\0")[0]
     lines = [
@@ -147,13 +150,13 @@ def plan_of(leaver: End, target: bytes, chance: bytes, command: bytes, moved: by
 
 
 def news(number: int, status: bytes, is_last: bool) -> tuple[bytes, bytes]:
-    """Headers and body of a NOTIFY about a REFER with this CSeq (RFC 3515 §2.4.4)."""
+    """Return the headers and body of a NOTIFY for the REFER with this CSeq (RFC 3515 §2.4.4)."""
     state = b"terminated;reason=noresource" if is_last else b"active;expires=300"
     headers = b"Event: refer;id=%d\r\nSubscription-State: %b\r\n" % (number, state)
     return headers, b"SIP/2.0 %b\r\n" % status
 
 
 def side_of(record: DialogRecord, end: End) -> Leg | None:
-    """Who is at an end; None: the dialog is not known any more."""
+    """Return the leg of the party that `end` identifies, or None if it no longer exists."""
     leg = record.callee(end.tag)
     return record.caller if leg is not None and end.is_caller else leg

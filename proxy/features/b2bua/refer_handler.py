@@ -1,7 +1,7 @@
-"""A REFER within a call that this server carries out: what `request.transfer()` does.
+"""Acceptance of a REFER for a server-side transfer: the start of `request.transfer()`.
 
-The INVITE that comes of it belongs to the policy, as if who has asked for it had sent it. From
-there on the policy of the REFER is that of the INVITE: it goes on with the call in its place.
+The resulting INVITE is routed by the policy as if the transferor had sent it. The policy coroutine
+that handled the REFER continues with that INVITE as its request.
 """
 
 from __future__ import annotations
@@ -67,12 +67,12 @@ if TYPE_CHECKING:
 BREATH_S: Final = 0.5
 ON_LEAVE: Final = ("go on", "cancel")
 NOTIFY: Final = ("progress", "result", "never")
-HOLD: Final = b"hold"  # in the place of a media server: who waits hears what his own side plays
+HOLD: Final = b"hold"  # instead of a media server URI: put the transferee on hold
 Policy = Callable[[Any], Coroutine[Any, Any, None]]
 
 
 class Accepted:
-    """A transfer that has been accepted: the INVITE, and at whose expense it goes on."""
+    """An accepted transfer: the INVITE to the transfer target and the user it is billed to."""
 
     def __init__(
         self, transfer: Transfer, plan: Plan, invite: Message, user: User | None, to: Address
@@ -81,15 +81,15 @@ class Accepted:
         self.plan = plan
         self.invite = invite
         self.user = user
-        self.receiver = to  # who is moved, for whom the answers are made
+        self.receiver = to  # the transferee's address, for which responses are prepared
 
     def bring(self, refer: ServerRequest, call: ServerRequest) -> Pending:
-        """Let the policy go on with the INVITE; await it."""
+        """Inject the INVITE; return an awaitable that moves the REFER's policy over to it."""
         self.begin(call)
         return Handover(refer, call)
 
     def begin(self, call: ServerRequest) -> None:
-        """Let the INVITE come in: its answers are heard, and its call has a record."""
+        """Inject the INVITE to the transfer target, track its dialog and start hold or music."""
         transfer = self.transfer
         transfer.call, transfer.invite = call, self.invite
         transfer.joints.home.receive(call, self.receiver, transfer.hear)
@@ -98,11 +98,11 @@ class Accepted:
             self.hold()
         elif self.plan.music:
             self.entertain(type(call))
-        elif self.plan.held_as and not self.plan.held:  # the new party answers what he offers
+        elif self.plan.held_as and not self.plan.held:  # the transferee's offer awaits an answer
             transfer.limit(LIMIT_S if self.plan.offered else 0.0)
 
     def hold(self) -> None:
-        """Put who is moved on hold, if it is known what he says."""
+        """Put the transferee on hold, if its SDP is known."""
         transfer, plan = self.transfer, self.plan
         dialog = transfer.dialog()
         if dialog is not None and plan.offered:
@@ -112,7 +112,7 @@ class Accepted:
             )
 
     def entertain(self, kind: type[ServerRequest]) -> None:
-        """Call the media server where who is moved waits, unless it has taken the call before."""
+        """Call the music-on-hold server for the transferee, unless that call is already over."""
         joints, plan, worker = self.transfer.joints, self.plan, self.transfer.worker
         key = key_of(self.invite.call_id, own_name(worker, b"music", parse(plan.refer)))
         dialog, known = joints.open(self.transfer.key), joints.open(key)
@@ -122,7 +122,8 @@ class Accepted:
             return
         waits = Interlude(self.transfer, moved, key)
         if known is not None and known.state > DialogState.CONFIRMED_NA:
-            if not plan.brought_as:  # it has refused, and the worker died that was to hear so
+            # the server rejected the call, and the worker crashed before handling that
+            if not plan.brought_as:
                 waits.do_without()
             return
         self.transfer.note(waits=key)
@@ -146,7 +147,7 @@ class Accepted:
 async def accept(
     request: ProxyRequest, on_leave: str, notify: str, music: bytes, renegotiate: bool
 ) -> Accepted | None:
-    """Accept a transfer; None: it makes no sense, and has been answered."""
+    """Validate and accept a REFER; return None if it was rejected or needs no new INVITE."""
     if on_leave not in ON_LEAVE:
         raise ValueError(f"on_leave is {' or '.join(ON_LEAVE)}, not {on_leave!r}")
     if notify not in NOTIFY:
@@ -164,7 +165,8 @@ async def accept(
         request.reply(400, "Bad Refer-To")
         return None
     known = plan_of(request.dialog)
-    if known is not None and known.refer == request.message.data:  # its worker has died
+    # retransmission after a worker crash
+    if known is not None and known.refer == request.message.data:
         user = user_in(known.user)
     else:
         user = await payer(request)
@@ -182,7 +184,7 @@ async def accept(
     if record.state != DialogState.EARLY:
         return begin(request, joints, wish, user, plan, end)
     wish = Wish(called_anew(joints, end, record))
-    await request.pause(BREATH_S)  # his phone has to have heard of the end
+    await request.pause(BREATH_S)  # let the target's phone process the CANCEL first
     return begin(request, joints, wish, user, plan)
 
 
@@ -226,9 +228,9 @@ def begin(
     wanted: Plan,
     end: End | None = None,
 ) -> Accepted | None:
-    """Note what has been accepted, say so, and make the INVITE.
+    """Store the transfer plan, reply 202 and build the INVITE to the transfer target.
 
-    With an `end` there need be none: that of who transfers in the call with the new party.
+    `end` is the transferor's side of an existing consultation call; then no INVITE is needed.
     """
     refer, worker = request.message, request.worker
     dialog = worker.dialogs.find(refer) if worker.dialogs is not None else None
@@ -237,7 +239,7 @@ def begin(
         return None
     joint = joint_in(dialog.payload)
     if joint is not None and bool(joint.is_caller) == dialog.from_caller:
-        request.reply(202)  # it is done, but the worker died that was to say so
+        request.reply(202)  # already done, but the worker crashed before replying
         return None
     plan = plan_in(dialog.payload)
     if plan is not None and plan.refer != refer.data:
@@ -273,14 +275,14 @@ def fill(
     user: User | None,
     end: End | None,
 ) -> None:
-    """Put what a REFER asks for into a plan that has what the policy wants."""
+    """Add the details of a REFER to a plan that already holds the policy's options."""
     refer = request.message
     plan.step, plan.refer, plan.number = CALLING, refer.data, refer.cseq
     plan.source, plan.listener = request.source.sockaddr, request.listener
     plan.tag, plan.is_caller = find_tag(dialog), int(dialog.from_caller)
     plan.user = b"" if user is None else b"\0".join([user.name, user.realm, user.domain])
     plan.silent = int(wants_no_news(refer))
-    plan.left = plan.dismisses  # a BYE is on its way to him
+    plan.left = plan.dismisses  # the transferor is about to get a BYE
     plan.new = key_of(refer.call_id, own_name(request.worker, b"tag", refer))
     plan.target, plan.replaces = wish
     if end is not None:
@@ -289,7 +291,7 @@ def fill(
 
 
 def make_call(joints: Joints, dialog: Dialog, plan: Plan, user: User | None) -> Accepted | None:
-    """The INVITE to the new party; the same again for whoever takes the place of a dead worker."""
+    """Build the INVITE to the transfer target; it is identical when rebuilt after a crash."""
     moved = moved_end(dialog, plan)
     other = joints.open(moved.key)
     record = None if other is None else other.record()
@@ -300,13 +302,15 @@ def make_call(joints: Joints, dialog: Dialog, plan: Plan, user: User | None) -> 
         joints.acknowledge(moved, plan.held_as, plan.held)
     transfer = Transfer(joints, dialog.key)
     transfer.take_up()
-    if not plan.offered and joints.open(plan.new) is None:  # else the INVITE may be on its way
+    # otherwise the INVITE may already have been sent
+    if not plan.offered and joints.open(plan.new) is None:
         plan.offered = offer_of(other, moved)
         transfer.note(offered=plan.offered)
     wish = Wish(plan.target, plan.replaces)
     invite = invite_from(joints.worker, plan, moved, record, plan.new, wish, plan.offered)
     seen = record.source if moved.is_caller else side.destination
-    receiver = None if is_carried(other) else address_at(seen)  # else his engine gets the answers
+    # with a media relay, the relay receives the SDP instead
+    receiver = None if is_carried(other) else address_at(seen)
     return Accepted(transfer, plan, invite, user, receiver or address_of(b"127.0.0.1", 0))
 
 
@@ -319,7 +323,7 @@ def invite_from(
     wish: Wish,
     offer: bytes = b"",
 ) -> Message:
-    """An INVITE in the name of who is moved; `key` is that of the call which it makes."""
+    """Build an INVITE on behalf of the transferee; `key` is the new dialog's key."""
     refer, tag = parse(plan.refer), key.split(b"\0")[1]
     here = worker.identity.named(plan.listener, b"").partition(b";")[0]
     branch = own_branch(worker, refer, b"transfer " if key == plan.new else b"music ")
@@ -330,7 +334,7 @@ def invite_from(
 
 
 def hidden_likewise(record: DialogRecord, end: End) -> Hidden | None:
-    """What is hidden in a further call of somebody, if anything is in this one."""
+    """Return the topology hiding settings that a party's new call inherits, or None."""
     hidden = hidden_with(record, record.callee(end.tag) or Leg())
     if hidden is None:
         return None
@@ -338,25 +342,25 @@ def hidden_likewise(record: DialogRecord, end: End) -> Hidden | None:
 
 
 async def send_on(call: ProxyRequest) -> None:
-    """The policy of a call that is the operator's own: it goes where it is addressed."""
+    """Route a call to an operator-configured URI, bypassing the routing policy."""
     call.relay(call.lookup() if call.is_for_us else None)
 
 
 def own_branch(worker: WorkerContext, refer: Message, what: bytes) -> bytes:
-    """The branch of an INVITE that comes of a REFER."""
+    """Return the Via branch for an INVITE that results from a REFER."""
     return worker.signer.own_branch(what + refer.branch + refer.call_id + refer.from_tag)
 
 
 def own_name(worker: WorkerContext, what: bytes, refer: Message) -> bytes:
-    """A tag of ours that follows from a REFER."""
+    """Return a local tag that is derived from a REFER."""
     said = b"%b %b %b %d" % (what, refer.call_id, refer.from_tag, refer.cseq)
     return worker.signer.own_branch(said)[len(BRANCH_COOKIE) :]
 
 
 def begin_record(call: ServerRequest, plan: Plan, user: User | None, key: bytes) -> bool:
-    """Track the new call from the start, so that its ends are known; False: there is no room.
+    """Create the dialog record for a transfer's new call; return False if the table is full.
 
-    `key` is that of the call which has the plan.
+    `key` identifies the dialog that holds the transfer plan.
     """
     calls, relay = call.worker.features.get(CallTracker), call.relaying
     relay.record_route = True
@@ -377,17 +381,17 @@ def begin_record(call: ServerRequest, plan: Plan, user: User | None, key: bytes)
 
 
 def plan_of(dialog: Dialog | None) -> Plan | None:
-    """The transfer that is under way in a call."""
+    """Return the plan of the transfer in progress in a dialog, or None."""
     return None if dialog is None else plan_in(dialog.payload)
 
 
 def user_in(text: bytes) -> User | None:
-    """Who pays, as the plan has it."""
+    """Decode the billed user stored in a transfer plan; None if there is none."""
     return User(*text.split(b"\0")) if text else None
 
 
 class Handover(Pending):
-    """The policy of a REFER goes on as that of the INVITE that has come of it."""
+    """Awaitable that moves a policy coroutine from a REFER to the resulting INVITE."""
 
     def __init__(self, refer: ServerRequest, call: ServerRequest) -> None:
         super().__init__()
@@ -398,7 +402,7 @@ class Handover(Pending):
         worker.layer.timers.start(worker.now, 0.0, self, 0)
 
     def fire(self, timer: int, now: float) -> None:
-        """The policy waits: it changes hands."""
+        """Move the suspended coroutine to the INVITE and resume it there."""
         refer, call = self.refer, self.call
         self.refer = self.call = self.waiter = None
         if refer is None or call is None or refer.coroutine is None:
@@ -410,14 +414,14 @@ class Handover(Pending):
 
 
 class Onward:
-    """The policy of a new call: the rest of the one that has asked for it, then as for any."""
+    """Policy for a transfer's INVITE: first the REFER's suspended coroutine, then the usual."""
 
     def __init__(self, rest: Coroutine[Any, Any, None], policy: Policy | None) -> None:
         self.rest: Coroutine[Any, Any, None] | None = rest
         self.policy = policy
 
     def __call__(self, request: ServerRequest) -> Coroutine[Any, Any, None]:
-        """What is to be run for a request."""
+        """Return the suspended coroutine the first time, and a new policy run afterwards."""
         rest, self.rest = self.rest, None
         if rest is not None:
             return rest

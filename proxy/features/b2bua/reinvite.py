@@ -1,4 +1,4 @@
-"""Re-INVITEs of the server to one side of a call, in a transfer or as a ping, and their answers."""
+"""Server-generated re-INVITEs for transfers and keepalives, and their responses."""
 
 from __future__ import annotations
 
@@ -27,15 +27,15 @@ if TYPE_CHECKING:
     from proxy.features.b2bua.bridged_calls import MovedCalls
     from proxy.features.b2bua.transfer import Transfer
 
-ROUNDS: Final = 5  # of one that crosses others
+ROUNDS: Final = 5  # limit on retries after glare
 Then = Callable[[bytes, bytes], None]
 
 
 class Reinvite(Timed):
-    """A re-INVITE to one side; without an offer it asks for one, and its ACK has to wait.
+    """A transfer's re-INVITE to one party. Without an offer it requests one and delays its ACK.
 
-    `number` is the name of its CSeq in the Plan. `then` gets the description in its answer, as it
-    came and as the other side is to see it; nothing if it is refused.
+    `number` is the name of the `Plan` field that stores its CSeq. `then` receives the response's
+    SDP twice: as received, and as the other party must see it. Both are empty on failure.
     """
 
     def __init__(self, transfer: Transfer, end: End, number: str, offer: bytes, then: Then) -> None:
@@ -46,18 +46,18 @@ class Reinvite(Timed):
         self.then = then
         self.cseq = 0
         self.rounds = 0
-        self.sent = b""  # the offer as it has left the engine
+        self.sent = b""  # the offer after the media relay has rewritten it
         self.reply: Message | None = None
         self.acknowledgement: Acknowledgement | None = None
 
     @property
     def said(self) -> bytes:
-        """The description in a 2xx; that in a refusal is no offer (RFC 3261 §21.4.26)."""
+        """The SDP of the 2xx; empty for a failure, whose SDP is no offer (RFC 3261 §21.4.26)."""
         reply = self.reply
         return b"" if reply is None or reply.status >= 300 else description_of(reply)
 
     def begin(self) -> None:
-        """Send it, or once more after a death."""
+        """Send the re-INVITE; after a worker crash, resend it with the stored CSeq."""
         _, plan = self.transfer.opened()
         self.cseq = 0 if plan is None else getattr(plan, self.number) or self.take()
         found = self.transfer.joints.found(self.end)
@@ -76,7 +76,7 @@ class Reinvite(Timed):
         seen_by_engine(self.transfer.worker, dialog, asked, send)
 
     def take(self) -> int:
-        """Take the next number, and note it; 0: he has hung up."""
+        """Allocate the next CSeq and store it in the plan; return 0 if the call has ended."""
         taken = [0]
 
         def take(record: DialogRecord) -> bool:
@@ -90,27 +90,28 @@ class Reinvite(Timed):
         return taken[0] if self.transfer.note(**{self.number: taken[0]}) else 0
 
     def hear(self, response: Message) -> bool:
-        """An answer; whether its ACK has to wait."""
+        """Handle a final response; return True if this object sends the ACK itself."""
         is_new = self.reply is None or self.reply.status >= 300
         self.reply = response
-        if is_new and response.status < 300 and response.cseq > self.cseq:  # it went with a login
+        # it was resent with credentials
+        if is_new and response.status < 300 and response.cseq > self.cseq:
             self.cseq = response.cseq
             self.transfer.note(**{self.number: self.cseq})
         waits = not self.offer and self.said != b""
         joints = self.transfer.joints
         has_moved = is_new and note_answer(joints, self.end, response, self.sent)
-        if has_moved and not waits:  # the ACK that is ready goes astray
+        if has_moved and not waits:  # the prepared ACK has the old Contact
             self.acknowledgement = joints.acknowledgement(self.end, response.cseq, b"")
         if self.acknowledgement is not None:
             self.acknowledgement.send()
         return waits or self.acknowledgement is not None
 
     def acknowledge(self, answer: bytes) -> None:
-        """Send the ACK that had to wait."""
+        """Send the delayed ACK with the SDP answer."""
         self.acknowledgement = self.transfer.joints.acknowledge(self.end, self.cseq, answer)
 
     def report(self, status: int) -> None:
-        """The re-INVITE is over."""
+        """Handle the final status: retry after glare, else pass the SDP to `then`."""
         worker, said = self.transfer.worker, self.said
         dialog = self.transfer.joints.open(self.end.key)
         if status in CROSSED and self.rounds < ROUNDS:
@@ -127,7 +128,7 @@ class Reinvite(Timed):
             self.then(said, said)
 
     def fire(self, timer: int, now: float) -> None:
-        """It has crossed another: once more, with a new number."""
+        """Retry the re-INVITE with a new CSeq after glare."""
         if self.take():
             self.begin()
         else:
@@ -135,7 +136,7 @@ class Reinvite(Timed):
 
 
 class Refresh:
-    """Hears the answer to a re-INVITE or UPDATE that pings one side, or refreshes its session."""
+    """Response handler for a re-INVITE or UPDATE sent as a ping or session refresh."""
 
     def __init__(self, joints: MovedCalls, end: End) -> None:
         self.joints = joints
@@ -144,7 +145,7 @@ class Refresh:
         self.acknowledgement: Acknowledgement | None = None
 
     def hear(self, response: Message) -> bool:
-        """An answer; whether its ACK goes elsewhere than the request did."""
+        """Handle a final response; return True if the ACK is sent here, to a changed Contact."""
         has_moved = not self.is_answered and note_answer(self.joints, self.end, response)
         self.is_answered |= response.status < 300
         if has_moved and response.cseq_method == "INVITE":
@@ -155,7 +156,7 @@ class Refresh:
 
 
 def note_answer(joints: MovedCalls, end: End, response: Message, offer: bytes = b"") -> bool:
-    """Keep what a 2xx says of a side's session and place, and what it takes; whether it moves."""
+    """Store a 2xx's session timer, Contact and accepted offer; True if the Contact changed."""
     dialog = joints.open(end.key) if response.status < 300 else None
     if dialog is None or not dialog.is_live:
         return False
@@ -165,7 +166,7 @@ def note_answer(joints: MovedCalls, end: End, response: Message, offer: bytes = 
 
 
 def retarget(record: DialogRecord, end: End, contact: bytes) -> bool:
-    """Note the Contact in a 2xx (RFC 3261 §12.2.1.2); False: he stays where he is reached."""
+    """Store a party's new Contact from a 2xx (RFC 3261 §12.2.1.2); False if the old one stays."""
     side = side_of(record, end)
     if side is None or contact in (b"", side.contact):
         return False
@@ -177,11 +178,11 @@ def retarget(record: DialogRecord, end: End, contact: bytes) -> bool:
     seen = address_at(side.reached)
     if seen is not None:
         side.reached = reached_at(contact, side.contact, seen)
-    elif is_hidden and not side.routes:  # a policy may have put his real address there
+    elif is_hidden and not side.routes:  # a policy may have stored the real address
         return False
     side.contact = contact
     return True
 
 
 def nothing(said: bytes, answer: bytes) -> None:
-    """Nobody waits for what somebody says."""
+    """Ignore the result of a re-INVITE."""

@@ -1,4 +1,4 @@
-"""Who is at the other side of a call, as far as a policy wants to know it."""
+"""The other party of an in-dialog request, as exposed to the policy."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from proxy.registrar.methods import METHOD_BITS, OTHER_METHOD
 
 
 class OtherSide:
-    """The receiver of what comes within a call; `dialog` is None where calls are not tracked."""
+    """The receiver of an in-dialog request; `dialog` is None without dialog tracking."""
 
     def __init__(
         self, worker: WorkerContext, dialog: Dialog | None, relay: Relay | None = None
@@ -23,10 +23,11 @@ class OtherSide:
         self.relay = relay
 
     def takes(self, method: str) -> bool:
-        """Whether it says that it takes such a request: a phone does when it registers.
+        """Return True if the other party supports `method`, per the Allow of its registration.
 
-        Of others, such as carriers, it is not known, and they may say so and do nothing. Where
-        calls are not tracked everybody counts as able: nobody here could do it in his place.
+        Unregistered parties such as carriers count as not supporting it, because they may advertise
+        a method and ignore it. Without dialog tracking the result is True, because the server could
+        not act in their place.
         """
         dialog = self.dialog
         if dialog is None or dialog.leg < 0:
@@ -34,8 +35,8 @@ class OtherSide:
         record = dialog.record()
         calls = self.worker.features.get(CallTracker) if is_joint(dialog.payload) else None
         if calls is not None and calls.joints.ours(dialog) is not None:
-            return True  # that is this server, which says no by itself
-        if record.joined or record.plan:  # we have begun to carry out transfers in it
+            return True  # the other party is this server, which rejects it itself
+        if record.joined or record.plan:  # the server already performs this call's transfers
             return False
         receiver = parties_of(self.worker, dialog)[1]
         if method == "REFER" and self.relay is not None and objection_to(self.relay, None):

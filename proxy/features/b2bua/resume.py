@@ -1,7 +1,7 @@
-"""Transfers that begin without a REFER: by a command, or again, as their worker has died.
+"""Transfers that start without a new REFER: by a control command, or after a worker crash.
 
-What a command wants is no request of anybody, so no policy decides about it. The INVITE to the new
-party is a call like any other, at the expense of whoever pays for the call as it is.
+A command is not a SIP request, so no policy approves it. The INVITE to the transfer target is
+routed like any other call and billed to the user who pays for the existing call.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ Talker = tuple[DialogRecord, End]
 
 
 def resume(core: ProxyCore, dialog: Dialog, plan: Plan) -> None:
-    """Begin with what stands in the record of a call."""
+    """Start or restart the transfer that is stored in a dialog's plan."""
     if plan.step == STARTING:
         start(core, dialog, plan)
     elif plan.command:
@@ -47,7 +47,7 @@ def resume(core: ProxyCore, dialog: Dialog, plan: Plan) -> None:
 
 
 def call(core: ProxyCore, dialog: Dialog, plan: Plan) -> None:
-    """Call whom a command wants, as if who leaves had asked for it."""
+    """Call the target of a command's transfer, as if the replaced party had sent a REFER."""
     worker = core.worker
     joints: Joints = worker.features[CallTracker].joints
     moved, leaver = moved_end(dialog, plan), plan.leaver(dialog.key)
@@ -71,9 +71,9 @@ def call(core: ProxyCore, dialog: Dialog, plan: Plan) -> None:
 
 
 def payer(worker: WorkerContext, talkers: list[Talker]) -> User | None:
-    """Who pays for a call as it is, or else the user of ours who is in it; None: there is none.
+    """Return the user billed for the existing call, else a local user in it, else None.
 
-    Then the new party has to be somebody whom anybody may call.
+    With None, the transfer target must be one that unauthenticated callers may reach.
     """
     for record, _ in talkers:
         name, _, domain = (record.forwarded_by or account_of(record)).rpartition(b"@")

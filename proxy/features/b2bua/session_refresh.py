@@ -1,7 +1,7 @@
-"""The session of who waits to be moved, if he knows no UPDATE and leaves the refreshes to us.
+"""Session refresh by re-INVITE for a waiting transferee that does not support UPDATE.
 
-He gets a re-INVITE with what he has heard last, so that nothing changes for him (RFC 4028 §7.4).
-The steps of the transfer wait for its answer.
+It applies if the server is the refresher. The re-INVITE repeats the SDP that the transferee last
+received, so nothing changes (RFC 4028 §7.4). The transfer's steps wait for its response.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 
 def to_renew(record: DialogRecord, plan: Plan, now: int) -> bytes:
-    """What he is told again; empty: it is not the time for that, or an offer is open."""
+    """Return the SDP for a due session refresh; empty if none is due or an offer is open."""
     timer = timers_of(record).get(not plan.is_caller)
     if timer is None or timer.method != b"INVITE" or timer.due > now:
         return b""
@@ -36,15 +36,16 @@ def to_renew(record: DialogRecord, plan: Plan, now: int) -> bytes:
 
 
 class Renewal(Reinvite):
-    """That re-INVITE."""
+    """The re-INVITE that refreshes a waiting transferee's session."""
 
     def __init__(self, transfer: Transfer, moved: End, plan: Plan, text: bytes, then: Then) -> None:
         super().__init__(transfer, moved, "renewed_as", text, then)
         self.cseq = plan.renewed_as
-        self.passes_engine = not plan.held and plan.brought_as > 0  # the others are as they left it
+        # other SDPs are stored as the media relay rewrote them
+        self.passes_engine = not plan.held and plan.brought_as > 0
 
     def begin(self) -> None:
-        """Send it, or once more after a death."""
+        """Send the refresh; after a worker crash, resend it with the stored CSeq."""
         if self.passes_engine:
             super().begin()
             return
@@ -58,7 +59,7 @@ class Renewal(Reinvite):
         self.transfer.own.send(found.record, found.leg, to_caller, *what, content, None, self.hear)
 
     def report(self, status: int) -> None:
-        """It is over. If it has crossed another the next one comes soon, and holds nothing up."""
+        """Handle the final status; after glare, schedule a retry without blocking the transfer."""
         transfer = self.transfer
 
         def note(record: DialogRecord, plan: Plan) -> bool:

@@ -1,14 +1,14 @@
-"""One transfer: the new party is called, and only when it has answered somebody is moved.
+"""State machine of a server-side transfer: the transferee moves only once the target answers.
 
-    calling   INVITE to the new party, with the last description of who is moved (offering.py)
-    moving    what it says goes to who is moved, by a re-INVITE
-    agreeing  the new party hears what he says now, if that is something else
-    joining   both have agreed, and both records get their open ends
-    joined    who has asked for it hears of that, and gets a BYE
-    failed    who has asked for it hears why; nothing has changed for anybody
+    CALLING   INVITE to the transfer target with the transferee's latest SDP
+    MOVING    re-INVITE to the transferee with the target's SDP
+    AGREEING  re-INVITE to the target if the transferee's SDP has changed
+    JOINING   SDP is agreed; the two dialog records are bridged
+    JOINED    the transferor gets the final NOTIFY and a BYE
+    FAILED    the transferor is notified of the failure; the call is unchanged
 
-Each step stands in the record (the Plan) before anything is sent. What is sent again by the next
-worker has the same branches and numbers, so it is a repetition to whoever gets it.
+Each step is stored in the dialog's `Plan` before anything is sent. After a crash another worker
+resends with the same branches and CSeq numbers, so receivers see retransmissions.
 """
 
 from __future__ import annotations
@@ -77,18 +77,18 @@ from proxy.transaction.timers import Timed
 if TYPE_CHECKING:
     from proxy.core.request import ServerRequest
 
-LIMIT, AGAIN, FORGET, WATCH = range(4)  # timers
-LIMIT_S: Final = 5.0  # for an answer to an offer; telephones hang up after 32 s (§13.3.1.4)
-PATIENCE_S: Final = 2.0  # for the answer to the last NOTIFY, or to a BYE at a parking place
+LIMIT, AGAIN, FORGET, WATCH = range(4)  # timer IDs
+LIMIT_S: Final = 5.0  # time to answer an offer; phones hang up after 32 s (§13.3.1.4)
+PATIENCE_S: Final = 2.0  # wait for the response to the final NOTIFY, or to a BYE when parking
 SUCCESS: Final = b"200 OK"
 SIPFRAG: Final = b"message/sipfrag;version=2.0"
 
 Change = Callable[[DialogRecord, Plan], bool]
-Counts = tuple[tuple[int, int], tuple[int, int]]  # as `counted` has them
+Counts = tuple[tuple[int, int], tuple[int, int]]  # two results of `counted`
 
 
 class Place(NamedTuple):
-    """The open end of a call, that call as call records name it, and what holds for both."""
+    """One leg to bridge: its free side, its call ID in CDRs, and the flags both legs share."""
 
     end: End
     call: bytes
@@ -96,30 +96,31 @@ class Place(NamedTuple):
 
 
 class Transfer(Timed):
-    """What this worker does about a transfer; `key` is the call in which it was asked for."""
+    """A transfer in progress on this worker; `key` is the dialog in which it was requested."""
 
     def __init__(self, joints: MovedCalls, key: bytes) -> None:
         self.joints = joints
         self.worker = joints.worker
         self.own = joints.own
         self.key = key
-        self.call: ServerRequest | None = None  # the INVITE to the new party
-        self.invite: Message | None = None  # as it came in: its answers outlast the plan
-        self.early: Message | None = None  # the last 183: some describe their media only there
-        self.taker = b""  # the tag of who has answered
-        self.dropped: dict[End, Acknowledgement] = {}  # of who have answered in vain
-        self.demand: Demand | None = None  # for an offer of who is moved
-        self.gives_way = False  # a re-INVITE of ours has crossed another, and will be repeated
-        self.pauses = 0  # how often that was so
+        self.call: ServerRequest | None = None  # the INVITE to the transfer target
+        # that INVITE as injected; its responses can outlive the plan
+        self.invite: Message | None = None
+        self.early: Message | None = None  # the last 18x with SDP; some UAs send SDP only there
+        self.taker = b""  # To tag of the transfer target's 2xx
+        self.dropped: dict[End, Acknowledgement] = {}  # ACKs for unwanted 2xx responses
+        self.demand: Demand | None = None  # asks the transferee for an offer
+        self.gives_way = False  # our re-INVITE met glare and will be retried
+        self.pauses = 0  # number of retries after glare
         self.acknowledgement: Acknowledgement | None = None
-        self.interlude: Interlude | None = None  # who is moved waits at a media server
-        self.is_holding = False  # who has asked for it has yet to answer what puts him on hold
-        self.is_over = False  # a plan in that call is the next transfer's
+        self.interlude: Interlude | None = None  # the transferee's hold or music
+        self.is_holding = False  # the transferor's hold re-INVITE is pending
+        self.is_over = False  # if True, a plan in the dialog belongs to a later transfer
 
-    # -- what the new party says ------------------------------------------------------------------
+    # -- responses from the transfer target -------------------------------------------------------
 
     def hear(self, response: Message) -> None:
-        """An answer to the INVITE."""
+        """Handle a response to the INVITE to the transfer target."""
         status = b"%d %b" % (response.status, response.reason)
         if response.status >= 300:
             if self.call is not None:
@@ -133,11 +134,11 @@ class Transfer(Timed):
             self.tell(status)
 
     def answered(self, response: Message) -> None:
-        """Somebody has taken the call: who is moved gets his offer."""
+        """Handle the transfer target's 2xx: pass its SDP on to the transferee."""
         dialog, plan = self.opened()
         if dialog is None or plan is None or plan.step in (JOINED, FAILED):
             if response.to_tag == self.taker:
-                self.acknowledge()  # it has not got there
+                self.acknowledge()  # the ACK was lost
             else:
                 self.turn_away(response, self.invite)
             return
@@ -146,14 +147,14 @@ class Transfer(Timed):
         if plan.callee not in (b"", response.to_tag):
             self.turn_away(response, self.invite)
             return
-        if self.taker:  # repeated
+        if self.taker:  # retransmission
             self.acknowledge()
             return
         self.taker, plan.callee = response.to_tag, response.to_tag
         plan.offer = description_of(response)
         if not plan.offer and self.early is not None and self.early.to_tag == self.taker:
             plan.offer = description_of(self.early)
-        if plan.offered:  # nobody has to be asked for what its ACK says
+        if plan.offered:  # the ACK needs no SDP, so it can be sent now
             plan.acked_as = self.invited_as(plan)
         if plan.offer:
             self.begin_move(plan)
@@ -161,18 +162,18 @@ class Transfer(Timed):
             self.give_up(b"488 Not Acceptable Here")
 
     def turn_away(self, response: Message, invite: Message | None) -> Acknowledgement | None:
-        """Hang up on somebody who has answered an INVITE of ours in vain."""
+        """Send ACK and BYE for a 2xx that is no longer wanted (RFC 3261 §13.2.2.4)."""
         is_offer = invite is None or not description_of(invite)
         answer = on_hold(description_of(response)) if is_offer else b""
         return self.drop(key_of(response.call_id, response.from_tag), response.to_tag, answer)
 
     def drop_taker(self, plan: Plan, tag: bytes) -> None:
-        """Hang up on the new party."""
+        """Send ACK and BYE to the transfer target."""
         answer = b"" if plan.offered else on_hold(plan.offer)
         self.acknowledgement = self.drop(plan.new, tag, answer)
 
     def drop(self, key: bytes, tag: bytes, answer: bytes) -> Acknowledgement | None:
-        """Send ACK and BYE; from then on that ACK alone."""
+        """Send ACK and BYE for a 2xx; for its retransmissions, only the ACK."""
         end = End(key, b"", tag, False)
         if end in self.dropped:
             self.dropped[end].send()
@@ -181,13 +182,13 @@ class Transfer(Timed):
         return self.dropped.get(end)
 
     def invited_as(self, plan: Plan) -> int:
-        """The last CSeq that the new party has seen."""
+        """Return the last CSeq sent to the transfer target, or 0 if its leg is gone."""
         new = self.joints.open(plan.new)
         leg = None if new is None else new.record().callee(plan.callee)
         return 0 if leg is None else last_sent(leg, bool(plan.open_callee))
 
     def begin_move(self, wanted: Plan) -> None:
-        """Note what the new party says, and let who is moved hear it."""
+        """Store the target's SDP, enter step MOVING and re-INVITE the transferee."""
         number = wanted.moved_as if wanted.step == MOVING else 0
         if self.advance(
             TransferEvent.TARGET_SDP,
@@ -200,7 +201,7 @@ class Transfer(Timed):
             self.move()
 
     def go_on(self) -> None:
-        """What who has been asked before offers is there, or nothing will come."""
+        """Continue an attended transfer: request the target's SDP offer, or act on the result."""
         dialog, plan = self.opened()
         if dialog is None or plan is None:
             return
@@ -214,13 +215,13 @@ class Transfer(Timed):
             if plan.step != AGREEING:
                 self.begin_move(plan)
                 return
-            self.acknowledge()  # that may not have gone out
+            self.acknowledge()  # the ACK may not have been sent before a crash
             Correction(self, plan).begin()
 
-    # -- who is moved -----------------------------------------------------------------------------
+    # -- the transferee ---------------------------------------------------------------------------
 
     def move(self) -> None:
-        """Let who is moved hear what the new party says, or ask him for an offer."""
+        """Send the transfer target's SDP to the transferee, or ask the transferee for an offer."""
         dialog, plan = self.opened()
         if dialog is None or plan is None:
             return
@@ -232,12 +233,12 @@ class Transfer(Timed):
         elif plan.offered and plan.asks:
             self.ask(partial(demanded, self))
         elif plan.offered and self.settle(plan.offer, partial(self.join, plan.acked_as, b"")):
-            return  # that was the answer to an offer of his
+            return  # the target's SDP answered the transferee's open offer
         elif not self.settle(b"", self.move):
             Move(self, moved, plan.offer).begin()
 
     def ask(self, then: Then) -> None:
-        """Have who is moved make an offer, unless he has made one that is open."""
+        """Get an SDP offer from the transferee, reusing an open one, and pass it to `then`."""
         dialog, plan = self.opened()
         if dialog is None or plan is None:
             return
@@ -245,12 +246,12 @@ class Transfer(Timed):
             then(self.demand.said, self.demand.said)
             return
         if plan.held:
-            self.note(held=b"", held_as=0)  # he has an answer to his last one
+            self.note(held=b"", held_as=0)  # the previous offer has been answered
         self.demand = Demand(self, moved_end(dialog, plan), then)
         self.demand.begin()
 
     def settle(self, answer: bytes, then: Callable[[], None]) -> bool:
-        """Answer an offer of who is moved, if one is open; without an answer he is on hold."""
+        """Answer the transferee's open offer, with hold if `answer` is empty; False if none."""
         dialog, plan = self.opened()
         if dialog is None or plan is None or plan.held or not plan.held_as:
             return False
@@ -259,16 +260,16 @@ class Transfer(Timed):
         return self.demand.answer(answer, then)
 
     def hold(self, then: Callable[[], None]) -> bool:
-        """Put who is moved on hold, if nobody has answered his offer so far."""
+        """Answer the transferee's open offer with hold while the target rings; False if none."""
         _, plan = self.opened()
         return plan is not None and plan.step == CALLING and self.settle(b"", then)
 
     def limit(self, seconds: float = LIMIT_S) -> None:
-        """Leave his offer open for this long."""
+        """Start the timer after which the transferee's open offer is answered with hold."""
         self.worker.layer.timers.start(self.worker.now, seconds, self, LIMIT)
 
     def pause(self) -> None:
-        """A re-INVITE has crossed another, which may come first."""
+        """Back off after re-INVITE glare; fail with 491 after too many retries."""
         self.pauses += 1
         if self.pauses > ROUNDS:
             self.give_up(b"491 Request Pending")
@@ -277,14 +278,14 @@ class Transfer(Timed):
         self.worker.layer.timers.start(self.worker.now, PAUSE_S, self, AGAIN)
 
     def move_again(self) -> None:
-        """Ask who is moved once more, with a new number."""
+        """Re-INVITE the transferee again with a new CSeq."""
         self.gives_way = False
         _, plan = self.opened()
         if plan is not None and plan.step == MOVING:
             self.move()
 
     def bring_answer(self, response: Message) -> None:
-        """The engines of both calls see the answer, if there are any; then the new party."""
+        """Pass the transferee's SDP through both calls' media relays to the transfer target."""
         dialog, plan = self.opened()
         if dialog is None or plan is None:
             return
@@ -314,7 +315,7 @@ class Transfer(Timed):
         seen_by_engine(self.worker, other, response, compare if plan.offered else pass_on)
 
     def yields_to(self, key: bytes) -> bool:
-        """Join both at once, if the new party has refused our offer to make its own (§14.1)."""
+        """Bridge at once and return True if the target sends its own offer after glare (§14.1)."""
         _, plan = self.opened()
         if not self.gives_way or plan is None or not plan.acked_as or plan.new != key:
             return False
@@ -322,15 +323,15 @@ class Transfer(Timed):
         self.join(plan.acked_as, b"")
         return True
 
-    # -- joined -----------------------------------------------------------------------------------
+    # -- bridging ---------------------------------------------------------------------------------
 
     def join(self, number: int, answer: bytes) -> None:
-        """Note what the new party is to get in its ACK: from here on nobody is asked again."""
+        """Enter step JOINING with the CSeq and SDP for the target's ACK, then bridge the calls."""
         if self.advance(TransferEvent.SDP_AGREED, answer=answer, acked_as=number):
             self.connect_both()
 
     def connect_both(self) -> None:
-        """Put the open ends of both calls back to back; it may be done twice."""
+        """Bridge the transferee's and the target's dialog records; this is idempotent."""
         dialog, plan = self.opened()
         if dialog is None or plan is None:
             return
@@ -340,7 +341,7 @@ class Transfer(Timed):
             self.taker = plan.callee
             self.give_up(b"487 Request Terminated")
             return
-        is_caller = bool(plan.open_callee)  # the new party
+        is_caller = bool(plan.open_callee)  # whether the target is the caller in its dialog
         ours = End(plan.new, new.did, plan.callee, not is_caller)
         counts = counted(other, moved.tag, moved.is_caller), counted(new, plan.callee, is_caller)
         flags = MEDIA if is_anchored(new) or is_anchored(other) else 0
@@ -356,7 +357,7 @@ class Transfer(Timed):
             if not _take_step(plan, TransferEvent.LEGS_BRIDGED):
                 return False
             plan.offer = b""
-            if plan.is_known:  # whoever has that call sends the ACK
+            if plan.is_known:  # the consultation call's worker sends the ACK
                 plan.answer, plan.acked_as = b"", 0
             gone = End(record.key, dialog.did, plan.tag, bool(plan.is_caller))
             if moved.key == self.key:
@@ -372,9 +373,9 @@ class Transfer(Timed):
         self.finish()
 
     def connect(self, record: DialogRecord, end: End, partner: Place, counts: Counts) -> bool:
-        """Put the open end of another call into the place of one of a record's ends.
+        """Replace the party `end` in a dialog record with a link to the other call.
 
-        `counts` are those of who stays here, then of who talks to him from now on.
+        `counts` has the CSeq numbers of the remaining party, then those of its new peer.
         """
         leg = record.callee(end.tag)
         if leg is None:
@@ -388,14 +389,14 @@ class Transfer(Timed):
         return True
 
     def finish(self) -> None:
-        """What is left to do once both calls are joined."""
+        """Complete a bridged transfer: stop the music, ACK the target and notify the transferor."""
         self.end_interlude()
-        if self.acknowledgement is None:  # else the new party has had it before
+        if self.acknowledgement is None:  # otherwise the target already has its ACK
             self.acknowledge()
         self.tell(SUCCESS, self.part)
 
     def acknowledge(self) -> None:
-        """The ACK of the new party's answer, as often as that is repeated."""
+        """Send the ACK for the transfer target's 2xx, or resend it for a retransmission."""
         if self.acknowledgement is None:
             _, plan = self.opened()
             if plan is None or not plan.acked_as:
@@ -405,7 +406,7 @@ class Transfer(Timed):
             self.acknowledgement.send()
 
     def part(self) -> None:
-        """Who has asked for the transfer has heard that it is done: he gets a BYE."""
+        """Send BYE to the transferor after the final NOTIFY of a successful transfer."""
         dialog, plan = self.opened()
         if dialog is None or plan is None:
             return
@@ -418,26 +419,27 @@ class Transfer(Timed):
             return
         parked = parked_in(dialog.payload)
         parted = Once(self.close)
-        if parked is not None and plan.has_new_caller(self.key):  # who waits now is to be fetched
+        # the newly parked party must become retrievable soon
+        if parked is not None and plan.has_new_caller(self.key):
             self.worker.layer.timers.start(self.worker.now, PATIENCE_S, parted, 0)
-        elif parked is not None and not parked.tag:  # he has waited with somebody who plays
+        elif parked is not None and not parked.tag:  # the call was parked at a media server
             vacate(dialog)
         if plan.left or not self.hang_up(parted.report):
             parted.report(0)
 
     def dismiss(self) -> None:
-        """Hang up on who has asked for it before it is known how it goes."""
+        """Send BYE to the transferor before the transfer's outcome is known."""
         _, asked = self.opened()
 
         def report(status: int) -> None:
             _, plan = self.opened()
             if asked is not None and plan is not None and plan.refer == asked.refer:
-                self.has_left()  # else the next transfer has begun meanwhile
+                self.has_left()  # otherwise another transfer has started meanwhile
 
         self.hang_up(report)
 
     def hang_up(self, report: Callable[[int], None]) -> bool:
-        """Send who has asked for it a BYE; False: he is not there any more."""
+        """Send BYE to the transferor; return False if its leg is gone."""
         taken: list[int] = []
 
         def take(record: DialogRecord, plan: Plan) -> bool:
@@ -455,7 +457,7 @@ class Transfer(Timed):
     def say(
         self, method: str, number: int, report: Callable[[int], None], content: Content
     ) -> bool:
-        """Send a request to who has asked for it; False: he is not there any more."""
+        """Send an in-dialog request to the transferor; return False if its leg is gone."""
         _, plan = self.opened()
         found = None if plan is None else self.joints.found(plan.leaver(self.key))
         if plan is None or found is None:
@@ -464,10 +466,10 @@ class Transfer(Timed):
         self.own.send(*to, method, number, report, content)
         return True
 
-    # -- failed -----------------------------------------------------------------------------------
+    # -- failure ----------------------------------------------------------------------------------
 
     def give_up(self, status: bytes) -> None:
-        """The new party has answered, but who was to be moved does not talk to it."""
+        """Fail a transfer whose target has already answered, and release the target."""
         _, plan = self.opened()
         if plan is not None and plan.step == AGREEING:
             self.note(brought_as=plan.moved_as)
@@ -478,13 +480,13 @@ class Transfer(Timed):
         self.fail(status)
 
     def fail(self, status: bytes) -> None:
-        """Nobody is moved: who has asked for it talks on."""
+        """Enter step FAILED and notify the transferor, which keeps the call."""
         if self.advance(TransferEvent.FAILURE, outcome=status):
             self.worker.counters.add(TRANSFERS_FAILED, 1)
             self.tell(status, self.end_failed)
 
     def end_failed(self) -> None:
-        """Who has asked for it has heard that it has failed; if he has left, nobody is there."""
+        """Clean up after the failure NOTIFY: restore the call, or end it if the transferor left."""
         if self.interlude is not None and self.interlude.holds_up(self.end_failed):
             return
         if self.settle(b"", self.end_failed):
@@ -499,7 +501,8 @@ class Transfer(Timed):
         def leave(record: DialogRecord, plan: Plan) -> bool:
             if plan.left and not record.joined:
                 leave_open(record, plan.leaver(record.key))
-            elif plan.left and is_there(record, bool(plan.is_caller)):  # who waits is elsewhere
+            # the transferee is in another dialog
+            elif plan.left and is_there(record, bool(plan.is_caller)):
                 let_go(record, plan.tag, self.worker.wall_ms)
             left[:] = [plan] if plan.left else []
             return True
@@ -509,10 +512,10 @@ class Transfer(Timed):
         if left:
             self.joints.end(self.key, hung_up_by(bool(left[0].is_caller)))
 
-    # -- what is told -----------------------------------------------------------------------------
+    # -- NOTIFY to the transferor -----------------------------------------------------------------
 
     def tell(self, status: bytes, then: Callable[[], None] | None = None) -> None:
-        """Tell who has asked for the transfer how it goes; with `then`, for the last time."""
+        """Send the transferor a NOTIFY with `status`; with `then`, it is the final one."""
         taken: list[int] = []
 
         def take(record: DialogRecord, plan: Plan) -> bool:
@@ -534,26 +537,27 @@ class Transfer(Timed):
             self.worker.layer.timers.start(self.worker.now, PATIENCE_S, once, 0)
         self.say("NOTIFY", taken[0], once.report, Content(headers, body, SIPFRAG))
 
-    # -- who leaves -------------------------------------------------------------------------------
+    # -- hang-ups ---------------------------------------------------------------------------------
 
     def has_left(self) -> None:
-        """Who has asked for it has hung up: it goes on, with music for the other one."""
+        """Continue the transfer after the transferor's BYE, with music for the transferee."""
         self.note(left=1)
         dialog, plan = self.opened()
         if dialog is None or plan is None:
             return
-        note_timers(self.worker, dialog, {bool(plan.is_caller): None})  # he refreshes nothing more
+        # the transferor's session timer ends
+        note_timers(self.worker, dialog, {bool(plan.is_caller): None})
         if plan.step in (CALLING, ASKING) and not plan.music:
             self.entertain(moved_end(dialog, plan), play)
 
     def entertain(self, moved: End, how: Callable[[Anchoring, Dialog, bytes], None]) -> None:
-        """Begin or end the music for who is to be moved, if his call has an engine."""
+        """Start or stop (`how`) the media relay's music for the transferee, if it has a relay."""
         other, media = self.joints.open(moved.key), self.worker.features.get(Anchoring)
         if other is not None and media is not None:
             how(media, other, caller_of(other) if moved.is_caller else moved.tag)
 
     def cancel(self) -> None:
-        """Nobody is left whom the new party could talk to."""
+        """Cancel the transfer because the original call is ending."""
         self.end_interlude()
         dialog, plan = self.opened()
         if dialog is not None and dialog.is_live:  # no re-INVITE may follow a BYE (§15.1.1)
@@ -567,30 +571,31 @@ class Transfer(Timed):
             self.call.cancel(b"", self.worker.now)
 
     def end_interlude(self) -> None:
-        """Nobody waits at a media server any more."""
+        """End the call to the music-on-hold server, if there is one."""
         _, plan = self.opened()
         dialog = self.joints.open(plan.waits) if plan is not None and plan.waits else None
         if dialog is None or not dialog.is_live:
             return
         taken = [leg.tag for leg in dialog.record().callees if leg.is_confirmed]
-        if taken and dialog.state == DialogState.CONFIRMED_NA:  # a worker has died before its ACK
+        # a worker crashed before sending the ACK
+        if taken and dialog.state == DialogState.CONFIRMED_NA:
             self.joints.drop(dialog.key, taken[0])
         else:
             self.joints.end(dialog.key, EndReason.DOWNSTREAM_BYE)
 
-    # -- inside -----------------------------------------------------------------------------------
+    # -- stored state and timers ------------------------------------------------------------------
 
     def dialog(self) -> Dialog | None:
-        """The call in which it was asked for, as it is now."""
+        """Return the current state of the dialog in which the transfer was requested."""
         return self.joints.open(self.key)
 
     def opened(self) -> tuple[Dialog | None, Plan | None]:
-        """That call, and the plan in its record, if there is one."""
+        """Return the transfer's dialog and its stored plan; either may be None."""
         dialog = self.dialog()
         return dialog, None if dialog is None or self.is_over else plan_in(dialog.payload)
 
     def revise(self, change: Change) -> bool:
-        """Change the plan, and what else stands in its record, in one step."""
+        """Apply `change` to the plan and its dialog record atomically; False if nothing changed."""
         dialog = self.dialog()
 
         def edit(record: DialogRecord) -> bool:
@@ -602,7 +607,7 @@ class Transfer(Timed):
         return dialog is not None and not self.is_over and dialog.change(edit)
 
     def note(self, **values: bytes | int) -> bool:
-        """Write something into the plan; nothing: that somebody is at it."""
+        """Set fields of the stored plan; without arguments, only mark it as being worked on."""
 
         def put(record: DialogRecord, plan: Plan) -> bool:
             for name, value in values.items():
@@ -624,7 +629,7 @@ class Transfer(Timed):
         return self.revise(put)
 
     def outlive(self) -> None:
-        """Note that somebody is at it, and has been for a while; a session may need a refresh."""
+        """Mark the transfer as alive, reset its restart count and send any due session refresh."""
         dialog, plan = self.opened()
         if dialog is None or plan is None:
             return
@@ -634,7 +639,7 @@ class Transfer(Timed):
             self.interlude.renew(plan, text)
 
     def close(self) -> None:
-        """Nothing is left to do."""
+        """Remove the plan from the dialog record and retire the transfer."""
 
         def edit(record: DialogRecord) -> bool:
             plan = Plan.decode(record.plan)
@@ -649,12 +654,12 @@ class Transfer(Timed):
         self.retire()
 
     def take_up(self) -> None:
-        """This worker is at it from here on."""
+        """Register the transfer as running on this worker."""
         self.joints.transfers[self.key] = self
         self.start_timer(WATCH)
 
     def watch(self) -> None:
-        """Retire if the record of the call has gone before the last answer has come."""
+        """Retire the transfer if its plan is gone and its INVITE is no longer pending."""
         if self.joints.transfers.get(self.key) is not self:
             return
         _, plan = self.opened()
@@ -665,7 +670,7 @@ class Transfer(Timed):
             self.start_timer(WATCH)
 
     def retire(self) -> None:
-        """Only repetitions come from here on."""
+        """Unregister the transfer; it only handles retransmissions for another 64*T1."""
         if self.is_over:
             return
         self.joints.transfers.pop(self.key, None)
@@ -673,12 +678,12 @@ class Transfer(Timed):
         self.start_timer(FORGET)
 
     def start_timer(self, timer: int) -> None:
-        """Wait for as long as a transaction may last."""
+        """Start one of the transfer's timers with the transaction timeout (64*T1)."""
         layer = self.worker.layer
         layer.timers.start(self.worker.now, layer.transaction_timeout, self, timer)
 
     def fire(self, timer: int, now: float) -> None:
-        """A moment that was waited for."""
+        """Handle one of the transfer's timers."""
         if timer == AGAIN:
             self.move_again()
         elif timer == LIMIT and self.hold(lambda: None):
@@ -703,7 +708,7 @@ def _take_step(plan: Plan, event: TransferEvent) -> bool:
 
 
 def moved_end(dialog: Dialog, plan: Plan) -> End:
-    """Who is moved: whoever talks to the one who has asked for it."""
+    """Return the transferee: the transferor's peer, which may be in a bridged dialog."""
     joint = joint_in(dialog.payload)
     if joint is not None and joint.partner is not None and joint.is_caller != plan.is_caller:
         return joint.partner.other
@@ -711,7 +716,7 @@ def moved_end(dialog: Dialog, plan: Plan) -> End:
 
 
 def leave_both(record: DialogRecord, plan: Plan) -> bool:
-    """Who has transferred leaves the call with the new party as well, which gets its ACK."""
+    """Store the plan that ACKs the target and removes the transferor in the consultation call."""
     left = Plan(JOINED, tag=plan.callee, is_caller=int(not plan.open_callee), silent=1)
     left.new, left.callee, left.open_callee = record.key, plan.callee, plan.open_callee
     left.answer, left.acked_as = plan.answer, plan.acked_as
@@ -720,7 +725,7 @@ def leave_both(record: DialogRecord, plan: Plan) -> bool:
 
 
 def let_go(record: DialogRecord, tag: bytes, now_ms: int) -> bool:
-    """Who has hung up needs no BYE."""
+    """Mark a leg as ended so that it gets no BYE; return False if it does not exist."""
     leg = record.callee(tag)
     if leg is not None:
         leg.state, leg.ended_ms = DialogState.DELETED, now_ms
@@ -728,11 +733,11 @@ def let_go(record: DialogRecord, tag: bytes, now_ms: int) -> bool:
 
 
 def hung_up_by(caller: bool) -> EndReason:
-    """Why a call has ended, if one side is as good as gone."""
+    """Return the end reason for a hang-up by the caller (`caller` True) or the callee."""
     return EndReason.DOWNSTREAM_BYE if caller else EndReason.UPSTREAM_BYE
 
 
 def counted(dialog: Dialog, tag: bytes, is_caller: bool) -> tuple[int, int]:
-    """The last CSeq that one side of a call has seen, and the last that it has sent."""
+    """Return the last CSeq sent to a party and the last CSeq received from it."""
     leg = dialog.record().callee(tag) or Leg()
     return last_sent(leg, is_caller), heard(leg, is_caller)

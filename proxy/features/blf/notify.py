@@ -1,4 +1,4 @@
-"""NOTIFYs to those who watch calls (RFC 6665 §4.2.2), as the process `notifier` wants them."""
+"""Sending of dialog event NOTIFYs (RFC 6665 §4.2.2) on behalf of the `notifier` process."""
 
 from __future__ import annotations
 
@@ -13,29 +13,29 @@ from proxy.shm.named_values import pairs
 from proxy.subscriptions.notification import Notice
 from proxy.subscriptions.subscriptions import WATCHER, Subscriptions
 
-SILENT = (408, 481)  # its telephone is gone, or has forgotten it; any other answer will do
-FIRST = 30  # notices of a subscription's first three seconds, by their number
-FIRST_S = 10.0  # that they are repeated: nobody may be there who wants to know
+SILENT = (408, 481)  # these end the subscription; any other response keeps it
+FIRST = 30  # highest notice number within a subscription's first three seconds
+FIRST_S = 10.0  # those are retransmitted only this long: the subscriber may not exist
 
 
 class Notifying:
-    """Sends what one worker is told to, and hears which subscriptions telephones have forgotten.
+    """One worker's NOTIFY sender, which also removes subscriptions that fail with 408 or 481.
 
-    A telephone is told one thing at a time: while it has not answered, the newest notice waits.
+    Each subscription has at most one NOTIFY in flight; meanwhile only the newest notice is queued.
     """
 
     def __init__(self, worker: WorkerContext, subscriptions: Subscriptions) -> None:
         self.worker = worker
         self.subscriptions = subscriptions
-        self.under_way: dict[bytes, ClientRequest] = {}  # by the names of the subscriptions
+        self.under_way: dict[bytes, ClientRequest] = {}  # by subscription instance
         self.waiting: dict[bytes, Notice] = {}
 
     def hear(self, data: bytes) -> None:
-        """Who watches too many users to be given another."""
+        """Update the set of watchers that have reached their subscription limit."""
         self.subscriptions.greedy = frozenset(name for _, name in pairs(data))
 
     def send(self, data: bytes) -> None:
-        """Send one NOTIFY, as soon as the last one to this watcher is answered."""
+        """Send a NOTIFY, or queue it until the subscription's previous NOTIFY completes."""
         notice = Notice.decode(data)
         if notice.watcher.instance in self.under_way:
             self.waiting[notice.watcher.instance] = notice
@@ -43,7 +43,7 @@ class Notifying:
             self.send_now(notice)
 
     def send_now(self, notice: Notice) -> None:
-        """Send it."""
+        """Build and send the NOTIFY for a notice immediately."""
         watcher, name = notice.watcher, notice.watcher.instance
         user = watcher.later.get(WATCHER, b"")
         try:
@@ -61,7 +61,7 @@ class Notifying:
             self.worker.layer.timers.start(self.worker.now, FIRST_S, request, 0)
 
     def answered(self, notice: Notice, status: int) -> None:
-        """A subscription ends by its time, or when its telephone does not know it, or is silent."""
+        """Handle a NOTIFY's result: end the subscription on 408 or 481, else send the next one."""
         name = notice.watcher.instance
         self.under_way.pop(name, None)
         following = self.waiting.pop(name, None)
@@ -74,15 +74,15 @@ class Notifying:
             self.worker.log.info("watcher is silent", watched=notice.aor, contact=contact)
         try:
             self.subscriptions.forget(notice.aor, name, self.worker.wall_ms)
-        except ShmError:  # the next notification tells it again
+        except ShmError:  # the next failed NOTIFY retries the removal
             self.worker.counters.add(LOCK_TIMEOUTS, 1)
 
 
 class Notification(ClientRequest):
-    """A NOTIFY, of which the first is not repeated for as long as others."""
+    """A NOTIFY request; the first ones of a subscription time out sooner than usual."""
 
     def fire(self, timer: int, now: float) -> None:
-        """Nobody has answered the first one."""
+        """Abandon an initial NOTIFY that got no response, and report 408."""
         if not self.finished and self.client is not None:
             self.worker.layer.abandon(self.client)
             self.finish(UNANSWERED)

@@ -1,4 +1,4 @@
-"""SUBSCRIBE to a user (RFC 6665, RFC 4235, RFC 3856): what `request.watch()` does."""
+"""BLF and presence subscriptions (RFC 6665, RFC 4235, RFC 3856): `request.watch()`."""
 
 from __future__ import annotations
 
@@ -27,13 +27,13 @@ from proxy.subscriptions.user_calls import host_in
 if TYPE_CHECKING:
     from proxy.core.proxy_request import ProxyRequest
 
-LONGEST_S: Final = 3_600  # and what holds without Expires (RFC 4235 §3.4)
+LONGEST_S: Final = 3_600  # also the default without Expires (RFC 4235 §3.4)
 
 
 async def watch(request: ProxyRequest, strangers: bool) -> bool:
-    """Answer a request to watch one of our users; False: it is something else.
+    """Handle a SUBSCRIBE for a local user's state; return False for any other request.
 
-    What comes within a subscription needs no password: it knows the tags.
+    An in-dialog SUBSCRIBE is not challenged, because it has to know the dialog's tags.
     """
     message, tracker = request.message, request.worker.dialogs
     if tracker is None or not is_about_users(request):
@@ -43,7 +43,7 @@ async def watch(request: ProxyRequest, strangers: bool) -> bool:
         return True
     domains, wall = request.worker.registrar.rules.domains, request.worker.wall
     watched = parse_uri(message.to_uri)
-    # Later ones are for our Contact, and only To has the domain.
+    # A refresh is addressed to our Contact, so only To has the domain.
     home = domains.home_of(watched.host) or domains.home_of(request.uri.host) or b""
     aor, name = aor_key(request.uri, home), name_of(message.call_id, message.from_tag)
     known = subscriptions.find(aor, name)
@@ -62,7 +62,7 @@ async def watch(request: ProxyRequest, strangers: bool) -> bool:
         request.reply(status)
         return True
     seconds = seconds_wanted(message)
-    if known is None or message.cseq > known.cseq:  # else it is repeated
+    if known is None or message.cseq > known.cseq:  # otherwise a retransmission
         watcher = watcher_of(request, known, wall + seconds)
         try:
             keep(request, subscriptions, aor, watcher, known is None)
@@ -79,7 +79,7 @@ async def watch(request: ProxyRequest, strangers: bool) -> bool:
 def keep(
     request: ProxyRequest, subscriptions: Subscriptions, aor: bytes, watcher: Binding, is_new: bool
 ) -> None:
-    """Put a subscription into the table; a new one takes the place of the same phone's last."""
+    """Store a subscription; a new one replaces the same phone's previous subscription."""
     now_ms = request.worker.wall_ms
     if is_new and watcher.later[fields.ACCOUNT] in subscriptions.greedy:
         raise TableFull(f"who watches {WATCHED} users gets no more")
@@ -91,7 +91,7 @@ def keep(
 
 
 def refuse(request: ProxyRequest, aor: bytes, error: Exception) -> None:
-    """There is no room for a subscription."""
+    """Reject a SUBSCRIBE with 503 because it cannot be stored."""
     request.worker.counters.add(SUBSCRIPTIONS_REFUSED, 1)
     watcher, source = request.message.from_uri, request.source.host
     request.worker.log.warning(
@@ -101,9 +101,9 @@ def refuse(request: ProxyRequest, aor: bytes, error: Exception) -> None:
 
 
 async def user_behind(request: ProxyRequest, aor: bytes) -> bytes | None:
-    """Who is meant by an address, which may be an alias; None: nobody, as the database says.
+    """Resolve a watched AoR, which may be an alias; return None if the user does not exist.
 
-    Whoever is registered exists, and so does everybody while there is no telling.
+    A user is assumed to exist if registered, or if the database cannot be queried.
     """
     worker = request.worker
     users, domains = worker.features.get(UserLookup), worker.registrar.rules.domains
@@ -123,7 +123,7 @@ async def user_behind(request: ProxyRequest, aor: bytes) -> bytes | None:
 
 
 def is_same_phone(old: Binding, new: Binding) -> bool:
-    """Whether a telephone with the same Contact wants to know the same again: it has restarted."""
+    """Return True if a new subscription duplicates an old one, as after a phone reboot."""
     return (
         old.is_live(new.methods)
         and host_in(old.received) == host_in(new.received)
@@ -133,7 +133,7 @@ def is_same_phone(old: Binding, new: Binding) -> bool:
 
 
 def is_about_users(request: ProxyRequest) -> bool:
-    """Whether it is a SUBSCRIBE to what one of our users does, which ends here."""
+    """Return True for a dialog or presence SUBSCRIBE that is addressed to a local user."""
     return (
         request.method == "SUBSCRIBE"
         and event_of(request.message) in (fields.DIALOG, fields.PRESENCE)
@@ -144,24 +144,24 @@ def is_about_users(request: ProxyRequest) -> bool:
 
 
 def event_of(message: Message) -> bytes:
-    """The event package that a request is about."""
+    """Return the event package name from the Event header."""
     return event_in(message.header(EVENT) or b"")
 
 
 def is_within(message: Message, known: Binding, now: int) -> bool:
-    """Whether a request belongs to a subscription; what has ended it may be repeated."""
+    """Return True if a request belongs to a live subscription or is a retransmission."""
     is_last = message.cseq <= known.cseq
     return known.later.get(fields.TAG) == message.to_tag and (is_last or known.is_live(now))
 
 
 def seconds_wanted(message: Message) -> int:
-    """For how long to watch; 0: no longer."""
+    """Return the requested subscription expiry, capped at LONGEST_S; 0 unsubscribes."""
     asked = (message.header(EXPIRES) or b"").strip()
     return min(int(asked[:10]), LONGEST_S) if asked.isdigit() else LONGEST_S
 
 
 def watcher_of(request: ProxyRequest, known: Binding | None, expires: int) -> Binding:
-    """What is kept of a SUBSCRIBE."""
+    """Build the stored subscription record from a SUBSCRIBE."""
     message, worker = request.message, request.worker
     listener: Address = worker.identity.listeners[request.listener]
     watcher = Binding(target_of(message), message.call_id, message.cseq)
@@ -169,7 +169,7 @@ def watcher_of(request: ProxyRequest, known: Binding | None, expires: int) -> Bi
     watcher.received = caller_reached_at(message, request.source)
     watcher.path = routes_to_caller(message)
     if known is not None and message.to_tag:
-        watcher.path = known.path  # proxies need not say it again (RFC 3261 §12.2)
+        watcher.path = known.path  # the route set does not change within a dialog (RFC 3261 §12.2)
         if not watcher.contact:
             watcher.contact, watcher.received = known.contact, known.received
     watcher.socket = listener.reach

@@ -1,1 +1,1 @@
-"""Where messages meet tracked calls."""
+"""Dialog tracking as seen from routing: applies forwarded messages to dialog records."""

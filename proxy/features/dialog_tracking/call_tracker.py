@@ -1,7 +1,7 @@
-"""Where requests and responses meet the calls they belong to.
+"""Dialog tracking hooks for forwarded requests and responses.
 
-Whatever carries a call says so here: an INVITE that is sent on, a request inside a dialog, their
-answers, and what comes by without a transaction after a worker's death (R4).
+The routing code reports initial INVITEs, in-dialog requests and their responses here, including
+messages that are forwarded statelessly after a worker crash (R4).
 """
 
 from __future__ import annotations
@@ -70,19 +70,19 @@ DELETED = int(DialogState.DELETED)
 NOTHING = b""
 FAILED = int(EndReason.FAILED)
 OUTLIVING = ("NOTIFY", "SUBSCRIBE", "REFER")
-AS_EVER = 1  # what joints say of a request that goes on as in any call
+AS_EVER = 1  # result of `Joints.follow` for a request that is forwarded normally
 
 
 def track(worker: WorkerContext, tracker: Tracker | None) -> None:
-    """Let a worker track calls; None: it does not."""
+    """Enable dialog tracking for a worker, or disable it if `tracker` is None."""
     worker.dialogs = tracker
     worker.features[CallTracker] = None if tracker is None else CallTracker(worker, tracker)
 
 
 class CallTracker(DialogObserver):
-    """Hears what happens to the requests of one worker, and notes it in the calls they belong to.
+    """Updates dialog records from the requests and responses that one worker forwards.
 
-    A request's `relay.dialog` is what its INVITE sets up, or what it belongs to.
+    `relay.dialog` is the dialog that a request creates or belongs to.
     """
 
     def __init__(self, worker: WorkerContext, tracker: Tracker) -> None:
@@ -90,12 +90,12 @@ class CallTracker(DialogObserver):
         self.tracker = tracker
         self.protected = worker.features[ProtectedAddresses]
         self.stores_sdp = False  # True if the policy transfers calls, which needs the latest SDP
-        self.joints: Any = None  # of calls whose ends are moved (proxy/features/b2bua)
+        self.joints: Any = None  # the manager of bridged (transferred or parked) calls
 
     # -- requests ---------------------------------------------------------------------------------
 
     def before_forward(self, relay: Relay) -> int:
-        """A request is about to go on; 0, or the status to refuse it with."""
+        """Track a request before it is forwarded; return 0, or a status to reject it with."""
         if len(relay.message.to_tag) > 0:
             dialog = self.find_dialog(relay)
             return 0 if dialog is None else self.follow(relay, dialog)
@@ -111,14 +111,14 @@ class CallTracker(DialogObserver):
         return 503 if rules.refuse_when_full else 0
 
     def begin(self, relay: Relay, flags: int, lifetime: int, tag: bytes) -> bool:
-        """Track what an initial INVITE will set up; False when there is no room."""
-        if relay.dialog is not None:  # a profile, an engine or a transfer has needed it before
+        """Create the dialog record for an initial INVITE; return False if the table is full."""
+        if relay.dialog is not None:  # created earlier for a profile, media relay or transfer
             if flags or lifetime or tag:
                 relay.dialog.change(partial(amend, flags=flags, lifetime=lifetime, tag=tag))
             return True
         message, source = relay.message, relay.source
         if message.via_count > 1:
-            # a spiral: who saw the INVITE first tracks it, and what happens here is part of that
+            # a spiral: the dialog created on the first pass covers this pass too
             came_with = first_branch(relay)
             outer = self.tracker.of_invite(message, came_with) if came_with else None
             if outer is not None and outer.is_live:
@@ -144,7 +144,7 @@ class CallTracker(DialogObserver):
         return True
 
     def tell_changes(self, relay: Relay) -> None:
-        """What the callee takes for the caller's own, where the policy has changed it."""
+        """Store the Contact, From and To that the callee sees, if the policy changed them."""
         changes, dialog = relay.changes, relay.dialog
         if changes is None or dialog is None:
             return
@@ -157,7 +157,7 @@ class CallTracker(DialogObserver):
             dialog.sent_as(contact, uris[0], uris[1])
 
     def find_dialog(self, relay: Relay) -> Dialog | None:
-        """What a request belongs to; None where none is known, or another than it says."""
+        """Return a request's dialog; None if it is unknown or the dialog ID does not match."""
         if relay.dialog is None:
             found = self.tracker.find(relay.message, relay.did)
             if found is None and relay.did:
@@ -166,11 +166,10 @@ class CallTracker(DialogObserver):
         return relay.dialog
 
     def follow(self, relay: Relay, dialog: Dialog) -> int:
-        """A request goes on inside its dialog; 481 for one that comes after the end.
+        """Track an in-dialog request; return 0, or 481 if the dialog has already ended.
 
-        Some still have to pass. A BYE may be the first that its receiver hears of the end: who sent
-        it on has died perhaps. And subscriptions outlive the call (RFC 5057 §4): the one that REFER
-        has made, above all.
+        Some requests pass even then. A BYE may not have reached its receiver yet if the forwarding
+        worker crashed. Subscriptions, especially that of a REFER, outlive the call (RFC 5057 §4).
         """
         if relay.hiding is not None and relay.hiding.stands_between:
             answer_for_both(relay, dialog)
@@ -182,7 +181,8 @@ class CallTracker(DialogObserver):
             if status != AS_EVER:
                 return status
         if method == "BYE":
-            dialog.asked_ms = dialog.store.wall_ms  # its answer decides what becomes of the call
+            # the BYE's response decides whether the call ends
+            dialog.asked_ms = dialog.store.wall_ms
         elif method in OUTLIVING or dialog.is_live or not dialog.store.rules.refuse_late:
             dialog.requested(relay.message)
         else:
@@ -192,25 +192,26 @@ class CallTracker(DialogObserver):
         return 0
 
     def on_rejected(self, relay: Relay, status: int) -> None:
-        """The policy has answered an INVITE that was to set up dialogs, or has dropped it."""
+        """Mark the dialog as failed because the policy rejected or dropped its INVITE."""
         dialog = relay.dialog
         if dialog is None or relay.message.to_tag:
             return
         dialog.failed(status)
 
-    # -- what a fork hears ------------------------------------------------------------------------
+    # -- fork events ------------------------------------------------------------------------------
 
     def on_branch_sent(self, fork: BranchUser) -> None:
-        """A branch is called: the INVITE of a dialog to come is still being worked on."""
+        """Keep the unconfirmed dialog from expiring when a new branch of its INVITE is sent."""
         dialog = fork.relay.dialog
         if dialog is not None and dialog.leg < 0:
             dialog.keep()
 
     def is_handled_elsewhere(self, relay: Relay, heard: bool, unheard: list[Branch]) -> bool:
-        """Whether another node with our address has the answers to an INVITE.
+        """Return True if another anycast node is receiving the responses to an INVITE.
 
-        It has been answered there. Or nobody has been `heard` here, and that node has heard the
-        latest news, or a phone that these `unheard` branches call as well.
+        That is the case if the call was answered there. It is also the case if no response arrived
+        here (`heard` is False) and that node made the last update or has a ringing leg for one of
+        the `unheard` branches.
         """
         dialog, store = relay.dialog, self.tracker.store
         if dialog is None or dialog.leg >= 0 or not store.rules.anycast:
@@ -227,7 +228,7 @@ class CallTracker(DialogObserver):
         return rings_elsewhere(decode(dialog.key, found), unheard)
 
     def take_over(self, invite: Message) -> None:
-        """Go on with an INVITE of a dead worker or node: what that has heard is not elsewhere."""
+        """Adopt an INVITE from a crashed worker or node by marking its early legs as lost."""
         dialog = self.tracker.of_invite(invite, invite.branch)
         if dialog is not None:
             dialog.change(lose)
@@ -235,9 +236,9 @@ class CallTracker(DialogObserver):
     def on_response(
         self, fork: BranchUser, status: int, message: Message | None, branch: Branch
     ) -> None:
-        """A response goes upstream that a dialog, or one to come, learns from.
+        """Update the dialog from a response that is forwarded upstream.
 
-        No message: a 2xx to a request other than INVITE, of which the status says enough.
+        `message` is None for a 2xx to a non-INVITE request, where the status is enough.
         """
         relay, client = fork.relay, branch.client
         if message is None:
@@ -268,10 +269,11 @@ class CallTracker(DialogObserver):
                 aor = branch.target.aor
                 if aor and relay is not None and not is_named_by_to(relay, aor):
                     dialog.told = {**(dialog.told or {}), b"answered_by": aor}
-                if self.stores_sdp and not branch.target.methods:  # no phone of ours
+                # the target is not a registered contact
+                if self.stores_sdp and not branch.target.methods:
                     flags |= LEG_DESCRIBED
                 dialog.answered(message, socket, seen.reach, contact, branch.reached, flags)
-            if branch.number > fork.number:  # it went on with credentials, and a higher one
+            if branch.number > fork.number:  # resent with credentials and a higher CSeq
                 tag, sent = message.to_tag, branch.number
                 dialog.change(partial(count_on, tag=tag, number=fork.number, sent=sent))
         if message.status < 200 or relay is None:
@@ -288,12 +290,12 @@ class CallTracker(DialogObserver):
             keep_descriptions(dialog, message.from_tag, message, relay.message)
 
     def hung_up(self, dialog: Dialog, cseq: int, status: int) -> None:
-        """A BYE has its answer. The call may have been joined with another one meanwhile."""
+        """Handle a BYE's final response, and end the other leg if the call is bridged."""
         if dialog.hung_up(cseq, status) and get_u32(dialog.payload, AT_FLAGS) & JOINT:
             self.joints.end_partner(dialog)
 
     def refresh(self, relay: Relay, contact: bytes, reached: bytes) -> None:
-        """In a dialog that is up, offer and answer have met: both sides may have moved."""
+        """Apply a target refresh (2xx to a re-INVITE or UPDATE) to both parties' contacts."""
         dialog = relay.dialog
         if dialog is None:
             return
@@ -305,13 +307,13 @@ class CallTracker(DialogObserver):
             self.joints.refreshed(dialog, asking, asking_reached)
 
     def on_fork_succeeded(self, fork: BranchUser) -> None:
-        """The first 2xx has gone: what is kept for 64*T1, in case of others, is but a name."""
+        """After the first 2xx, keep only the dialog's key and ID for further 2xx (64*T1)."""
         dialog = fork.relay.dialog
         if dialog is not None and dialog.leg < 0:
             fork.dialog_key, fork.did = dialog.key, dialog.did
 
     def reopened(self, fork: BranchUser) -> Dialog | None:
-        """The dialog of another 2xx to an INVITE, if its record is still that."""
+        """Reopen the dialog for a further 2xx to an INVITE; None if its record is gone."""
         found = self.tracker.open(fork.dialog_key) if fork.dialog_key else None
         if found is None or found.did != fork.did:
             return None
@@ -319,7 +321,7 @@ class CallTracker(DialogObserver):
         return found
 
     def on_fork_failed(self, fork: BranchUser, chosen: Branch | None) -> None:
-        """What an INVITE was to set up will not come about; or a BYE has failed, at best so."""
+        """Record the failure of an initial INVITE or a BYE; `chosen` has the best response."""
         relay = fork.relay
         dialog = relay.dialog
         if dialog is None:
@@ -333,9 +335,9 @@ class CallTracker(DialogObserver):
             self.hung_up(dialog, relay.message.cseq, status)
 
     def on_branch_ended(self, fork: BranchUser, branch: Branch, message: Message | None) -> None:
-        """One phone has declined, or is not called any more, while others ring or will.
+        """End the early dialog of a rejected or cancelled branch while the fork continues.
 
-        Lamps have to know, and who picks up.
+        BLF and call pickup depend on this.
         """
         dialog = fork.relay.dialog
         if dialog is None or dialog.leg >= 0 or not dialog.payload[AT_LEGS]:
@@ -349,10 +351,10 @@ class CallTracker(DialogObserver):
         phone, now_ms = phone_of(branch), store.wall_ms
         dialog.change(partial(silence, tag=tag, phone=phone, now_ms=now_ms))
 
-    # -- without a transaction --------------------------------------------------------------------
+    # -- stateless forwarding ---------------------------------------------------------------------
 
     def before_stateless_request(self, relay: Relay) -> bool:
-        """An ACK or CANCEL is about to be sent on; False: it was for ourselves."""
+        """Track an ACK or CANCEL before forwarding; return False if it was consumed locally."""
         dialog = self.find_dialog(relay)
         if dialog is not None and dialog.leg >= 0:
             if get_u32(dialog.payload, AT_FLAGS) & JOINT:
@@ -364,30 +366,30 @@ class CallTracker(DialogObserver):
         return True
 
     def on_ack_sent(self, relay: Relay) -> None:
-        """An ACK has been sent on: that of a 2xx if it came by our Route, which an INVITE lacks."""
+        """Record a forwarded ACK. It is for a 2xx if it has our Route, which an INVITE lacks."""
         dialog = relay.dialog
         if dialog is None:
             return
         dialog.acknowledged(len(relay.did) > 0)
-        if get_u32(dialog.payload, AT_FLAGS) & DESCRIBED and relay.message.body:  # an answer
+        if get_u32(dialog.payload, AT_FLAGS) & DESCRIBED and relay.message.body:  # SDP answer
             if dialog.from_caller:
                 keep_descriptions(dialog, relay.message.to_tag, relay.message, None)
             else:
                 keep_descriptions(dialog, relay.message.from_tag, None, relay.message)
 
     def restore_response(self, response: Message) -> Message:
-        """A response with the number, and the names, that its request came with."""
+        """Return a stateless response with its request's original CSeq and dialog identifiers."""
         if self.joints is not None and (crossed := self.joints.as_asked(response)) is not None:
             message: Message = crossed
             return message
         return unshifted(self.tracker, response)
 
     def on_unmatched_response(self, response: Message) -> bool:
-        """An answer to a request of ours, of which nothing is known here: whether others get it."""
+        """Pass an unmatched response on to the other bridged leg; return True if that was done."""
         return self.joints is not None and self.joints.brings_on(response)
 
     def on_stateless_response(self, response: Message, source: Address, listener: int) -> None:
-        """A response to an INVITE, UPDATE or BYE has been sent on."""
+        """Update the dialog after forwarding a response to INVITE, UPDATE or BYE statelessly."""
         status = response.status
         method = response.cseq_method
         if status == 100 or method not in ("INVITE", "UPDATE", "BYE"):
@@ -403,12 +405,12 @@ class CallTracker(DialogObserver):
         elif status < 300:
             dialog.answered(response, ours.reach, source.reach, NOTHING, reached)
         else:
-            dialog.cancelled = status == 487  # who has seen the CANCEL is dead
+            dialog.cancelled = status == 487  # the worker that saw the CANCEL has crashed
             dialog.told = {b"phrase": response.reason[:LONGEST]}
             dialog.failed(status)
 
     def passed_within(self, response: Message, source: Address) -> None:
-        """The same, of a request inside a dialog."""
+        """Update the dialog after forwarding a response to an in-dialog request statelessly."""
         dialog = self.tracker.find(response)
         if dialog is None or response.status < 200:
             return
@@ -420,7 +422,7 @@ class CallTracker(DialogObserver):
             dialog.refreshed(NOTHING, NOTHING, contact, reached)
 
     def set_up_by(self, response: Message) -> Dialog | None:
-        """The dialog that a response belongs to, if to the INVITE of one."""
+        """Return the dialog whose initial INVITE a response belongs to, or None."""
         below = parse_via(response.values(VIA)[1])
         found = self.tracker.of_invite(response, below.branch)
         if found is None:
@@ -430,17 +432,17 @@ class CallTracker(DialogObserver):
                     found = self.tracker.of_invite(response, NOTHING, did)
         return found
 
-    # -- what a policy asks -----------------------------------------------------------------------
+    # -- policy functions -------------------------------------------------------------------------
 
     def validity(self, relay: Relay) -> Validity:
-        """Whether a request is what its sender may send in its dialog."""
+        """Validate an in-dialog request against the stored dialog state."""
         dialog = self.find_dialog(relay)
         if dialog is None or not relay.message.to_tag:
             return Validity.NO_DIALOG
         return validate(dialog, relay.message, relay.request_uri, relay.routes())
 
     def repair_route(self, relay: Relay) -> bool:
-        """Give a request the Request-URI and Route that its dialog has; False without one."""
+        """Set a request's Request-URI and Route from its dialog; return False if there is none."""
         dialog = self.find_dialog(relay)
         if dialog is None or not relay.message.to_tag:
             return False
@@ -449,13 +451,13 @@ class CallTracker(DialogObserver):
             return False
         relay.request_uri = target
         relay.left = routes
-        relay.drop_last = True  # whatever stands there: it is written anew
+        relay.drop_last = True  # the existing Route headers are replaced
         relay.loop = -1
         return True
 
 
 def amend(record: DialogRecord, flags: int, lifetime: int, tag: bytes) -> bool:
-    """Add what a policy wants of a call to a record that has begun without it."""
+    """Add flags, lifetime and sharing tag to a dialog record; return True if it changed."""
     before = record.flags, record.lifetime, record.sharing_tag
     wanted = record.flags | flags, lifetime or record.lifetime, tag or record.sharing_tag
     record.flags, record.lifetime, record.sharing_tag = wanted
@@ -463,7 +465,7 @@ def amend(record: DialogRecord, flags: int, lifetime: int, tag: bytes) -> bool:
 
 
 def said_in_from(relay: Relay) -> int:
-    """Whether From names the account whose password was right, or nobody, as flags."""
+    """Return SIGNED_FROM if From is the authenticated account, WITHHELD_FROM if anonymous."""
     uri = relay.message.from_uri
     if address_in(uri) == relay.account:
         return SIGNED_FROM
@@ -483,14 +485,14 @@ def is_named_by_to(relay: Relay, aor: bytes) -> bool:
 
 
 def has_gone_far(relay: Relay | None, target: Target) -> bool:
-    """Whether a call went by a gateway, or to another address than it came for."""
+    """Return True if a call went to a gateway or was retargeted to an unregistered URI."""
     if relay is None or relay.brought is not None:
         return relay is not None
     return target.methods == 0 and target.uri != relay.message.request_uri
 
 
 def told_before(dialog: Dialog) -> bytes:
-    """The Contact that the other side had until now, if it is not to be reached there."""
+    """Return the other party's current Contact if it is behind NAT, else empty bytes."""
     if dialog.from_caller:
         hidden = leg_string(dialog.payload, dialog.leg, LEG_REACHED)
     else:
@@ -499,13 +501,13 @@ def told_before(dialog: Dialog) -> bytes:
 
 
 def phone_of(branch: Branch) -> tuple[bytes, bytes]:
-    """A phone as the legs of a call know it: its contact, and where it was called."""
+    """Return a branch's contact and destination address, as stored in a dialog leg."""
     client = branch.client
     return place_of(branch.target.uri), NOTHING if client is None else client.address.reach
 
 
 def rings_elsewhere(record: DialogRecord, unheard: list[Branch]) -> bool:
-    """Whether one of these branches has reached a phone that rings for another node."""
+    """Return True if one of the branches targets a phone that is ringing via another node."""
     phones = [phone_of(branch) for branch in unheard]
     return any(
         leg.state == DialogState.EARLY
@@ -516,14 +518,14 @@ def rings_elsewhere(record: DialogRecord, unheard: list[Branch]) -> bool:
 
 
 def lose(record: DialogRecord) -> bool:
-    """Note that whoever has heard the phones ring is dead."""
+    """Mark all callee legs as lost, because the worker that tracked them has crashed."""
     for leg in record.callees:
         leg.flags |= LEG_LOST
     return True
 
 
 def silence(record: DialogRecord, tag: bytes, phone: tuple[bytes, bytes], now_ms: int) -> bool:
-    """End what rings under a tag, or at a phone: a contact, and where that was called."""
+    """End the early legs with `tag` or at `phone` (contact, destination); True if any ended."""
     ringing = [leg for leg in record.callees if leg.state == DialogState.EARLY]
     over = [
         leg
@@ -538,7 +540,7 @@ def silence(record: DialogRecord, tag: bytes, phone: tuple[bytes, bytes], now_ms
 def keep_descriptions(
     dialog: Dialog, tag: bytes, caller: Message | None, callee: Message | None
 ) -> None:
-    """Remember what the sides have said in a dialog whose sides get re-INVITEs."""
+    """Store the caller's and callee's SDP in the dialog, for server-generated re-INVITEs."""
     of_caller = b"" if caller is None else description_kept(caller)
     of_callee = b"" if callee is None else description_kept(callee)
 

@@ -1,8 +1,7 @@
-"""CSeq numbers of what goes through a dialog into which we have put requests of our own.
+"""CSeq translation for dialogs into which the server has inserted its own requests.
 
-What a side sends goes on with a number shifted as proxy/dialog/cseq_shift.py says; the answers go
-back with the number that the side has used. Headers that name a request (proxy/sip/references.py)
-name it as their reader knows it.
+A party's requests are forwarded with a shifted CSeq, and the responses return with the original
+one. Headers that refer to a request by CSeq, such as RAck, are translated too.
 """
 
 from __future__ import annotations
@@ -20,7 +19,7 @@ from proxy.sip.references import NAME_THEIR_OWN, shifted
 
 
 def renumber(relay: Relay, dialog: Dialog) -> None:
-    """Let a request of a dialog go on with the number that its receiver has to see."""
+    """Shift an in-dialog request's CSeq to the number that its receiver expects."""
     message = relay.message
     number = sent_as(dialog.payload, dialog.leg, not dialog.from_caller, message.cseq)
     if number == message.cseq or relay.number:
@@ -35,14 +34,14 @@ def renumber(relay: Relay, dialog: Dialog) -> None:
 
 
 def name_refer(relay: Relay, dialog: Dialog) -> None:
-    """Let a NOTIFY name a REFER by the number with which that came; `dialog` is its sender's."""
+    """Restore the REFER's original CSeq in a NOTIFY's Event id; `dialog` is the sender's."""
     as_came = partial(came_as, dialog.payload, dialog.leg, dialog.from_caller)
     for index, value in shifted(relay.message, as_came).items():
         relay.amended().edit(index, value)
 
 
 def unshifted(tracker: Tracker, response: Message) -> Message:
-    """A response without a transaction, with the number that its request came with."""
+    """Return a stateless response with the original CSeq of its request restored."""
     dialog = tracker.find(response)
     if dialog is None:
         return response

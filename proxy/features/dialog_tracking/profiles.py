@@ -34,7 +34,7 @@ def track_call(request: ProxyRequest, flags: str = "", timeout: int = 0, tag: Te
         return False
     if relay.dialog is not None:
         relay.dialog.cancelled = request.cancelled
-        context = request.context  # of a relay that has failed; no other may follow
+        context = request.context  # of a failed `relay()`, which may be the last
         if context is not None and context.final_status:
             calls.on_rejected(relay, context.final_status)
         elif context is not None and not context.open:

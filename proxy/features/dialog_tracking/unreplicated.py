@@ -1,8 +1,8 @@
-"""Calls that another node has set up, and of whose answer it has not told, or not yet.
+"""In-dialog requests for calls whose answer another node has not replicated yet.
 
-An ACK to a 2xx, or a BYE, says that there was an answer. It comes by a Route that we have signed
-for this call, so its sender belongs to it. Where nothing at all is known of the call, what has
-become of it is remembered until the other node has told.
+An ACK for a 2xx or a BYE proves that the call was answered. It carries a Route that we signed for
+this call, so its sender is a party to the call. If the call is entirely unknown, its events are
+kept until the other node's record arrives.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 
 def with_unheard_callee(tracker: Tracker, relay: Relay) -> Dialog | None:
-    """The call that a request names by its did, with the callee that nobody here has heard of."""
+    """Return the dialog that an ACK or BYE names by its `did`, adding the unknown callee leg."""
     message, did = relay.message, relay.did
     if not did or not message.to_tag or message.method not in ("ACK", "BYE"):
         return None
@@ -39,7 +39,7 @@ def with_unheard_callee(tracker: Tracker, relay: Relay) -> Dialog | None:
 
 
 def awaited(tracker: Tracker, relay: Relay) -> Dialog:
-    """A call in place of the one that another node has yet to tell of."""
+    """Return a placeholder dialog for a call that another node has not replicated yet."""
     message = relay.message
     tags = message.from_tag, message.to_tag
     caller, callee = tags if relay.from_caller else tags[::-1]
@@ -47,7 +47,7 @@ def awaited(tracker: Tracker, relay: Relay) -> Dialog:
 
 
 def callee_of(relay: Relay, tag: bytes, by_caller: bool) -> Leg:
-    """What a request says of the callee: one of the caller's has its address and route set."""
+    """Build a callee leg from a request; the caller's requests supply contact and route set."""
     leg = Leg(tag, state=DialogState.EARLY)
     if by_caller:
         leg.contact, leg.routes = relay.request_uri, b",".join(relay.routes())
@@ -56,7 +56,7 @@ def callee_of(relay: Relay, tag: bytes, by_caller: bool) -> Leg:
 
 
 def add(record: DialogRecord, seen: Leg) -> bool:
-    """Put a callee that rings into a record."""
+    """Add an early callee leg to a dialog record; return False if present or at the limit."""
     if len(record.callees) >= DIALOG_LEGS or record.callee(seen.tag) is not None:
         return False
     seen.caller_cseq, seen.socket = record.invite_cseq, record.caller.socket

@@ -1,4 +1,4 @@
-"""Where gateways are: whoever sends a request from there is known by it."""
+"""Resolution of gateway addresses, to identify gateways by a request's source address."""
 
 from __future__ import annotations
 
@@ -14,20 +14,20 @@ from proxy.gateways.gateway import Gateway
 from proxy.sip.uri import parse_uri
 
 LOCATED_AGAIN_S = 30.0
-NAMES_AT_ONCE = 100  # that the DNS is asked for in a second
+NAMES_AT_ONCE = 100  # DNS lookups per second
 
 
 class GatewayAddresses:
-    """Keeps up to date at which addresses gateways are: who calls from there is known by it."""
+    """Keeps the source addresses of all gateways up to date through periodic DNS lookups."""
 
     def __init__(self, worker: WorkerContext) -> None:
         self._worker = worker
         self._known: Gateways | None = None
-        # whose names may lead elsewhere later, and when they are looked for
+        # gateways with host names, each with the time of its next DNS lookup
         self._names: deque[tuple[float, Gateway, NextHop]] = deque()
 
     def look(self) -> None:
-        """Once a second: locate gateways that are new, and names again when that is due."""
+        """Adopt a new gateway table and resolve the host names that are due; runs every second."""
         gateways: Gateways | None = self._worker.features.get(Gateways)
         if gateways is None:
             return
@@ -43,7 +43,7 @@ class GatewayAddresses:
             self._worker.resolve(hop.host, hop.port, hop.transport, found)
 
     def _begin(self, gateways: Gateways) -> None:
-        """Gateways that are new; until the DNS answers, names lead where they led."""
+        """Switch to a new gateway table; host names keep their old addresses until resolved."""
         before = {} if self._known is None else self._known.sources.by_name()
         self._known = gateways
         self._names.clear()
@@ -62,6 +62,6 @@ class GatewayAddresses:
                 gateways.sources.add(gateway, found)
 
     def _located(self, gateways: Gateways, gateway: Gateway, located: Located) -> None:
-        """The DNS has answered; while it does not, a gateway is where it was."""
+        """Store a gateway's resolved addresses; keep the old ones if DNS did not respond."""
         if located.failure not in UNKNOWN:
             gateways.sources.add(gateway, located.targets)

@@ -1,7 +1,7 @@
-"""Where requests meet gateways: `relay_to` brings one to a set, and goes on when a gateway fails.
+"""Gateway routing with failover: `relay_to` tries a set's gateways until one accepts.
 
-The next gateway gets only what the one before could not carry: no answer of any kind, or 408, 500,
-502, 503 and 504. A call that has rung, or whose caller has hung up, is for nobody else.
+The next gateway is tried only after no response, or after 408, 500, 502, 503 or 504. A call that
+has rung or been cancelled does not fail over.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ if TYPE_CHECKING:
     from proxy.core.proxy_request import ProxyRequest
 
 PROFILE = GATEWAY.decode()
-ROUTED = ""  # in the place of a set: what leads by prefix
+ROUTED = ""  # stands for the set name in prefix-based routing
 TRY_NEXT = frozenset({408, 500, 502, 503, 504})
 NO_ANSWER = b"no answer"
 NO_ADDRESS = b"no address"
@@ -58,14 +58,14 @@ UNREACHABLE = b"unreachable"
 UNAVAILABLE = 503
 NOT_FOUND = 404
 NO_DIALOG = 481
-# For places that other nodes have and do not need. Shorter than the time until 100 Trying: a caller
-# who has none yet repeats its INVITE, should this worker die meanwhile.
+# Time to wait for unused channel quota from other nodes. Shorter than the delay before 100 Trying,
+# so the caller still retransmits its INVITE if this worker crashes meanwhile.
 SHARE_WAIT_S = 0.1
-COUNTED_MS = 200  # between two counts of a gateway's calls, to find out who is free
+COUNTED_MS = 200  # interval between recounts of a gateway's calls for load balancing
 
 
 class Load:
-    """The calls of a gateway as they were counted last, and those brought to it since."""
+    """A gateway's estimated call count: the last count plus the calls routed to it since."""
 
     __slots__ = ("calls", "counted_ms")
 
@@ -75,15 +75,15 @@ class Load:
 
 
 class Patience(NamedTuple):
-    """How long the gateways of a set are waited for before the next one is tried."""
+    """The timeouts after which a gateway set fails over to the next gateway."""
 
-    silence: float = 4.0  # seconds for a first sign of life
-    ringing_within: float = 0.0  # seconds until it rings; 0: any number
-    next_after_183: bool = False  # a 183 does not say that it rings
+    silence: float = 4.0  # seconds until the first response
+    ringing_within: float = 0.0  # seconds until ringing; 0: no limit
+    next_after_183: bool = False  # a 183 does not count as ringing
 
 
 class Ringing(Timed):
-    """Has the next gateway tried when one does not ring in time, if another may take the call."""
+    """Timer that fails over when a gateway does not ring in time and another one is available."""
 
     def __init__(self, context: Fork, seconds: float, others: Callable[[], bool]) -> None:
         self.context = context
@@ -94,27 +94,27 @@ class Ringing(Timed):
         self.watch(context.worker.now)
 
     def watch(self, now: float) -> None:
-        """Look again after the time that each address of the gateway has."""
+        """Start the ringing timeout for the gateway's current address."""
         self.watched = towards(self.context, self.target)[-1]
         self.context.worker.layer.timers.start(now, rounded(self.seconds), self, 0)
 
     def fire(self, timer: int, now: float) -> None:
-        """The time is over; who rings goes on ringing."""
+        """Fail over unless the branch is ringing or final, or no other gateway is available."""
         branch = towards(self.context, self.target)[-1]
-        if branch is not self.watched:  # the address before was silent
+        if branch is not self.watched:  # the previous address timed out
             self.watch(now)
             return
         if branch.state == FINAL or branch.written_off or branch.rang_at or not self.others():
             return
         self.over = True
-        self.context.fall_silent(branch, now)  # the policy goes on meanwhile, if that was all
+        self.context.fall_silent(branch, now)  # resumes the policy if no branch is left
         if towards(self.context, self.target)[-1] is not branch:
             self.over = False
             self.watch(now)
 
 
 class Gateways(Feature):
-    """The sets of one worker, and what all processes know of their members."""
+    """One worker's gateway sets, with the shared table of gateway state."""
 
     def __init__(
         self,
@@ -127,7 +127,7 @@ class Gateways(Feature):
         self.table = table
         self.uniform = uniform
         self.router = router
-        self.patience: dict[str, Patience] = {}  # by set of the configuration, and under ROUTED
+        self.patience: dict[str, Patience] = {}  # by configured set name, plus ROUTED
         self._by_name = {each.name: each for group in sets.values() for each in group.members}
         self.sources = GatewaySources()
         uris = {each.uri for group in sets.values() for each in group.members}
@@ -154,7 +154,7 @@ class Gateways(Feature):
         return bool(fork.within) and logs_in(self, request, fork, now)
 
     def take_patience(self, sets: Mapping[str, Any]) -> None:
-        """What the configuration says of how long its sets are waited for."""
+        """Load each gateway set's failover timeouts from the configuration."""
         for title, each in sets.items():
             patience = Patience(each.silence, each.ringing_within, each.next_after_183)
             self.patience[title] = patience
@@ -162,7 +162,7 @@ class Gateways(Feature):
                 self.patience[ROUTED] = patience
 
     def named(self, name: str) -> GatewaySet:
-        """A set by its name; a group that its table has not, or not yet, is an empty one."""
+        """Return the gateway set with this name; a group missing from its table is an empty set."""
         found = self.sets.get(name)
         title, _, group = name.partition(":")
         if found is None and group and title in self.patience and title not in self.sets:
@@ -172,7 +172,7 @@ class Gateways(Feature):
         return found
 
     def able(self, members: GatewaySet, resource: str) -> GatewaySet:
-        """Those of a set that have a resource, each with as many calls as it has of that."""
+        """Return the subset of gateways that offer a resource, with that resource's call limit."""
         found = self._able.get((id(members), resource))
         if found is None:
             made = [
@@ -187,13 +187,13 @@ class Gateways(Feature):
     def select(
         self, members: GatewaySet, worker: WorkerContext, key: str | bytes | None, resource: str
     ) -> Selection:
-        """One request's way through a set."""
+        """Return the iterator that selects gateways from a set for one request."""
         calls = partial(self.calls_on, worker, resource)
         key = key.encode() if isinstance(key, str) else key
         return Selection(members, self.table, self.uniform, calls, worker.wall_ms, key)
 
     def calls_on(self, worker: WorkerContext, resource: str, gateway: Gateway) -> int:
-        """About how many calls a gateway has: that decides who is free, not who is full."""
+        """Return a gateway's approximate call count, for load balancing but not for limits."""
         load = self.loads.get((gateway.row, resource))
         if load is None or not 0 <= worker.wall_ms - load.counted_ms < COUNTED_MS:
             load = Load(calls_on(worker, gateway, resource), worker.wall_ms)
@@ -201,29 +201,29 @@ class Gateways(Feature):
         return load.calls
 
     def gateway(self, name: str) -> Gateway | None:
-        """A gateway by its name."""
+        """Return the gateway with this name, or None."""
         return self._by_name.get(name)
 
 
 class Tried:
-    """What has become of a request that was brought to a set of gateways."""
+    """The result of routing a request to a gateway set with `relay_to`."""
 
     def __init__(self, resource: str = "") -> None:
-        self.resource = resource  # that the call needs; "": whatever gateways have
-        self.status = UNAVAILABLE  # as a relay has it
-        self.response: Message | None = None  # the best failure
-        self.gateway: Gateway | None = None  # who has taken it
+        self.resource = resource  # the resource that the call needs; "" for none
+        self.status = UNAVAILABLE  # the final status, as in the result of `relay()`
+        self.response: Message | None = None  # the best failure response
+        self.gateway: Gateway | None = None  # the gateway that accepted the request
         self.tried: list[Gateway] = []
         self.attempts: list[tuple[Gateway, Branch]] = []
 
     def take_best(self, context: Fork) -> None:
-        """The best failure of all that were tried."""
+        """Set `status` and `response` to the best failure of all attempts."""
         first = context.branches.index(self.attempts[0][1])
         self.status = context.best_status(first)
         self.response = context.chosen(first).response
 
     def taker(self, context: Fork) -> Gateway:
-        """The gateway that has answered with success."""
+        """Return the gateway that responded with 2xx."""
         for gateway, branch in self.attempts:
             if 200 <= decisive(context, branch.target).status < 300:
                 return gateway
@@ -243,7 +243,7 @@ async def relay_to(
     silence: float | None,
     resource: str = "",
 ) -> Tried:
-    """Bring a request to a set, one gateway after the other, until one has taken it."""
+    """Forward a request to a gateway set, failing over until one gateway accepts it."""
     worker = request.worker
     gateways: Gateways | None = worker.features.get(Gateways)
     if gateways is None:
@@ -263,7 +263,7 @@ async def relay_to(
     way = Tried(resource)
 
     def others() -> bool:
-        """Whether there is somebody to go on to."""
+        """Return True if an untried gateway has capacity and another attempt is allowed."""
         if at_most and len(way.tried) >= at_most:
             return False
         return any(
@@ -295,7 +295,7 @@ async def relay_to(
 async def along_the_route(
     request: ProxyRequest, timeout: float | None, silence: float | None
 ) -> Tried:
-    """A request inside a dialog goes where its dialog goes, whatever set the policy names."""
+    """Forward an in-dialog request along its route set, ignoring the gateway set."""
     way = Tried()
     if request.came_by_our_route:
         outcome = await request.relay(None, timeout, silence)
@@ -314,9 +314,9 @@ async def bring(
     patience: Patience,
     others: Callable[[], bool],
 ) -> bool:
-    """Send a request to one gateway, again with our login if it wants one.
+    """Send a request to one gateway, resending it with trunk credentials if challenged.
 
-    True when it has failed in a way that lets the next one have it.
+    Return True if it failed in a way that allows failover to the next gateway.
     """
     worker = request.worker
     health.try_down(worker.features[Gateways].table, gateway.row, worker.wall_ms)
@@ -331,12 +331,13 @@ async def bring(
     while True:
         relayed = request.relay([target], timeout, patience.silence)
         context = request.context
-        if context is None or request.answered or request.dropped:  # before it could be sent
+        # the request ended before it could be sent
+        if context is None or request.answered or request.dropped:
             way.status = relayed.status
             return False
         way.attempts.append((gateway, context.branches[-1]))
         context.unheeded = 183 if patience.next_after_183 else 0
-        if ringing is not None:  # with our login, in the time that it had without
+        if ringing is not None:  # resent with credentials: the original timeout keeps running
             ringing.watched = context.branches[-1]
         elif patience.ringing_within and request.method == "INVITE":
             ringing = Ringing(context, patience.ringing_within, others)
@@ -358,19 +359,19 @@ async def bring(
             waited_enough = ringing is not None and ringing.over
             return waited_enough or (not branch.rang_at and branch.status in try_next)
         way.gateway = way.taker(context)
-        if way.gateway is not gateway:  # an answer that came late
+        if way.gateway is not gateway:  # a late 2xx from an earlier gateway
             leave(request, gateway, way.resource)
             enter(request, way.gateway, way.resource, False)
         return False
 
 
 def towards(context: Fork, target: Target) -> list[Branch]:
-    """The branches to a gateway, one for each of its addresses, the latest last."""
+    """Return the branches to a gateway, one per address tried, oldest first."""
     return [each for each in context.branches if each.target is target]
 
 
 def decisive(context: Fork, target: Target) -> Branch:
-    """The branch that says what a gateway has made of a request, whichever addresses are dead."""
+    """Return the branch that determines a gateway's result: one with a 2xx, else the last."""
     tried = towards(context, target)
     return next((each for each in tried if 200 <= each.status < 300), tried[-1])
 
@@ -385,7 +386,7 @@ def sending_gateway(request: ProxyRequest) -> Gateway | None:
 
 
 def find_routes(worker: WorkerContext, number: str, caller: Uri, group: int | None) -> Routes:
-    """The gateways for a number, by the tables of dynamic routing."""
+    """Return the gateways for a number from the dynamic routing tables."""
     gateways: Gateways | None = worker.features.get(Gateways)
     if gateways is None or gateways.router is None:
         raise RuntimeError('no [gateways] have table = "dr_gateways", or it is not read yet')
@@ -396,11 +397,11 @@ def find_routes(worker: WorkerContext, number: str, caller: Uri, group: int | No
     return router.routes(number, group, gateways.uniform)
 
 
-# -- places on a gateway ------------------------------------------------------------------------
+# -- gateway channels ---------------------------------------------------------------------------
 
 
 def calls_on(worker: WorkerContext, gateway: Gateway, resource: str) -> int:
-    """How many calls a gateway has, or of those that need a resource."""
+    """Return a gateway's number of active calls, in total or for one resource."""
     if worker.dialogs is None:
         return 0
     name = counted_as(gateway.name, resource).encode()
@@ -408,19 +409,19 @@ def calls_on(worker: WorkerContext, gateway: Gateway, resource: str) -> int:
 
 
 def row_of(table: GatewayTable, gateway: Gateway, resource: str) -> int:
-    """Where the table has the capacity of a gateway, or of a resource; -1: nowhere."""
+    """Return the table row with the capacity of a gateway or its resource, or -1."""
     return table.find(counted_as(gateway.name, resource).encode()) if resource else gateway.row
 
 
 def most_calls(table: GatewayTable, gateway: Gateway, resource: str) -> int | None:
-    """How many calls a gateway takes; None: any number."""
+    """Return a gateway's concurrent call limit, or None if it is unlimited."""
     row = row_of(table, gateway, resource)
     resized = table.get(row, RESIZED) if row >= 0 else 0
     return resized - 1 if resized else gateway.calls or None
 
 
 def has_room(request: ProxyRequest, gateway: Gateway, resource: str) -> bool:
-    """Whether a gateway is likely to take one call more."""
+    """Return True if a gateway is enabled, ready and probably below its call limit."""
     worker, table = request.worker, request.worker.features[Gateways].table
     if table.is_disabled(gateway.row) or not table.is_ready(gateway.row, worker.wall_ms):
         return False
@@ -429,7 +430,7 @@ def has_room(request: ProxyRequest, gateway: Gateway, resource: str) -> bool:
 
 
 def is_short(request: ProxyRequest, members: GatewaySet, resource: str) -> bool:
-    """Whether a gateway has room for a call, but this node's share of it is used up."""
+    """Return True if a gateway has a free channel, but this node's quota of it is used up."""
     worker = request.worker
     if worker.dialogs is None:
         return False
@@ -447,9 +448,9 @@ def is_short(request: ProxyRequest, members: GatewaySet, resource: str) -> bool:
 
 
 def enter(request: ProxyRequest, gateway: Gateway, resource: str, limited: bool = True) -> bool:
-    """Take a place on a gateway; False when it has as many calls, or new ones, as it may.
+    """Reserve a channel on a gateway; return False if its call or CPS limit is reached.
 
-    An emergency call always gets one.
+    Emergency calls ignore both limits.
     """
     worker = request.worker
     table: GatewayTable = worker.features[Gateways].table
@@ -463,7 +464,7 @@ def enter(request: ProxyRequest, gateway: Gateway, resource: str, limited: bool 
             for row in {gateway.row, row_of(table, gateway, resource)} - {-1}:
                 table.add(row, FULL)
             return False
-        if resource:  # it is one of all its calls as well
+        if resource:  # also count it in the gateway's total
             add_to_profile(request, PROFILE, gateway.name, None)
     if limited and gateway.per_second and Ratelimit in worker.features:
         pipe = f"{PROFILE}:{gateway.name}"
@@ -478,17 +479,17 @@ def enter(request: ProxyRequest, gateway: Gateway, resource: str, limited: bool 
 
 
 def leave(request: ProxyRequest, gateway: Gateway, resource: str) -> None:
-    """Give the place on a gateway back."""
+    """Release the request's channel on a gateway."""
     if request.method == "INVITE" and request.worker.dialogs is not None:
         for name in {gateway.name, counted_as(gateway.name, resource)}:
             remove_from_profile(request, PROFILE, name)
 
 
-# -- what is learnt from a request ----------------------------------------------------------------
+# -- gateway health and statistics ----------------------------------------------------------------
 
 
 def note(request: ProxyRequest, gateway: Gateway, branch: Branch, started: float) -> None:
-    """What a gateway has made of a request says how it is, and counts."""
+    """Update a gateway's health and statistics from the result of a branch."""
     worker = request.worker
     table: GatewayTable = worker.features[Gateways].table
     row, status, response = gateway.row, branch.status, branch.response
@@ -500,7 +501,7 @@ def note(request: ProxyRequest, gateway: Gateway, branch: Branch, started: float
     elif response is not None:
         turned = health.missed(table, row, b"503 " + response.reason, wall_ms)
     elif request.cancelled:
-        return  # the caller had less patience than we
+        return  # the caller cancelled before the timeout
     else:
         table.add(row, UNHEARD)
         turned = health.missed(table, row, why(branch), wall_ms)
@@ -512,7 +513,7 @@ def note(request: ProxyRequest, gateway: Gateway, branch: Branch, started: float
 
 
 def count(table: GatewayTable, row: int, branch: Branch, started: float, now: float) -> None:
-    """Count a call by how it has gone."""
+    """Update a gateway's call counters from the result of an INVITE branch."""
     answered = 200 <= branch.status < 300
     table.add(row, TRIED)
     if answered:
@@ -525,14 +526,14 @@ def count(table: GatewayTable, row: int, branch: Branch, started: float, now: fl
 
 
 def why(branch: Branch) -> bytes:
-    """Why a gateway has not answered."""
+    """Return the failure reason for a branch that got no response from its gateway."""
     if branch.status != UNAVAILABLE:
         return NO_ANSWER
     return UNREACHABLE if branch.address is not None or branch.addresses else NO_ADDRESS
 
 
 def tell(worker: WorkerContext, gateway: Gateway) -> None:
-    """Say in the log that a gateway has gone down, or is back."""
+    """Log that a gateway has gone down or come back up."""
     table: GatewayTable = worker.features[Gateways].table
     if table.get(gateway.row, DOWN):
         reason = table.reason(gateway.row)

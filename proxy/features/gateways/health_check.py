@@ -1,4 +1,4 @@
-"""OPTIONS to gateways: whether they are alive while no call tells."""
+"""Gateway health checks with OPTIONS pings, for gateways without call traffic."""
 
 from __future__ import annotations
 
@@ -17,13 +17,13 @@ SILENCE = 2.0  # seconds after which an OPTIONS counts as lost
 
 
 class Prober:
-    """Sends the probes that the timekeeper asks for; a message is the Call-ID and the gateway."""
+    """Sender of the OPTIONS pings that the timekeeper requests."""
 
     def __init__(self, worker: WorkerContext) -> None:
         self.worker = worker
 
     def ask(self, data: bytes) -> None:
-        """Send an OPTIONS to a gateway."""
+        """Send an OPTIONS ping to a gateway; `data` is Call-ID, NUL, gateway name."""
         call_id, _, name = data.partition(b"\0")
         gateways: Gateways | None = self.worker.features.get(Gateways)
         gateway = None if gateways is None else gateways.gateway(name.decode())
@@ -33,7 +33,7 @@ class Prober:
 
 
 class Probe(Timed):
-    """One OPTIONS, and another for each further address while none lives; it is noted once."""
+    """One health check of a gateway: OPTIONS to each of its addresses until one responds."""
 
     def __init__(self, worker: WorkerContext, name: str, call_id: bytes) -> None:
         self.worker = worker
@@ -43,7 +43,7 @@ class Probe(Timed):
         self.request: ClientRequest | None = None
 
     def send(self, gateway: Gateway, places: tuple[Address, ...] = (), turn: int = 0) -> None:
-        """Ask, and wait no longer than for SILENCE."""
+        """Send an OPTIONS to one of the gateway's addresses and start the timeout."""
         build = partial(options, gateway.uri, self.call_id)
         name, report = b"%b %d" % (self.call_id, turn), partial(self.note, turn)
         self.request = ClientRequest(self.worker, "OPTIONS", name, build, report)
@@ -52,11 +52,14 @@ class Probe(Timed):
         self.request.send_to(gateway.uri, gateway.socket, gateway.our_name)
 
     def fire(self, timer: int, now: float) -> None:
-        """Nothing has come."""
+        """Record a timeout for the address that `timer` indexes."""
         self.note(timer, 0)
 
     def note(self, turn: int, status: int) -> None:
-        """What one address says of the gateway; 408 and 503 may be our own words for silence."""
+        """Handle one address's result: try the next address or update the gateway's health.
+
+        The statuses 408 and 503 may be locally generated.
+        """
         gateways: Gateways | None = self.worker.features.get(Gateways)
         gateway = None if gateways is None else gateways.gateway(self.name)
         request = self.request
@@ -80,7 +83,7 @@ class Probe(Timed):
 
 
 def options(uri: bytes, call_id: bytes, method: str, via: bytes, here: bytes) -> bytes:
-    """The datagram of a probe."""
+    """Build the OPTIONS request of a health check."""
     return (
         b"%b %b SIP/2.0\r\n%bMax-Forwards: 70\r\nFrom: <sip:probe@%b>;tag=%b\r\nTo: <%b>\r\n"
         b"Call-ID: %b\r\nCSeq: 1 %b\r\nContact: <sip:%b>\r\n%bContent-Length: 0\r\n\r\n"

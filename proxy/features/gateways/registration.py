@@ -1,4 +1,4 @@
-"""REGISTER to carriers that want to know where we are (RFC 3261 §10.2), with a login if need be."""
+"""Outbound registration of trunks at carriers (RFC 3261 §10.2), with digest authentication."""
 
 from __future__ import annotations
 
@@ -44,44 +44,44 @@ FAILED: Final = frozenset({TIMEOUT, INTERNAL_ERROR, WRONG_CREDENTIALS, REGISTRAR
 LEAVING: Final = frozenset({UNREGISTERING, AUTHENTICATING_UNREGISTER})
 REFUSING: Final = frozenset({401, 403, 407})
 TOO_BRIEF: Final = 423
-CSEQ_STEP: Final = 8  # numbers for one registration: with credentials, and for longer
+CSEQ_STEP: Final = 8  # CSeq numbers reserved per registration, for retries after 401, 407 or 423
 
 
 class GatewayRegistration(NamedTuple):
-    """What is registered where; `entry.register` is for how long, 0: no longer."""
+    """A request to register a trunk; `entry.register` is the expiry, and 0 unregisters."""
 
     call_id: str
     cseq: int
-    attempt: int  # since it has worked last
-    entry: GatewayEntry  # of the gateway, with its registrar
+    attempt: int  # counted since the last success
+    entry: GatewayEntry  # the gateway, including its registrar
 
     @classmethod
     def read(cls, data: bytes) -> GatewayRegistration:
-        """What a message of the timekeeper asks for."""
+        """Decode a registration request from the timekeeper."""
         call_id, cseq, name, attempt, *account = orjson.loads(data)
         entry = GatewayEntry(name, **dict(zip(ACCOUNT, account, strict=True)))
         return cls(call_id, cseq, attempt, entry)
 
     @property
     def message(self) -> bytes:
-        """How the timekeeper asks for it."""
+        """The encoded form in which the timekeeper sends this request to a worker."""
         return orjson.dumps(
             (self.call_id, self.cseq, self.entry.name, self.attempt, *self.entry.account)
         )
 
     @property
     def binding(self) -> tuple[str, str, str]:
-        """What tells a registrar one registration from another."""
+        """The registrar, AoR and contact that identify this binding."""
         return self.entry.registrar, self.entry.aor, self.entry.contact
 
     @property
     def end(self) -> GatewayRegistration:
-        """What unregisters it."""
+        """A copy of this request that unregisters the binding."""
         return self._replace(entry=self.entry._replace(register=0))
 
 
 class Registering:
-    """One registration: a REGISTER, and others as the registrar wants them."""
+    """One outbound registration: a REGISTER and its retries after 401, 407 or 423."""
 
     def __init__(self, worker: WorkerContext, wanted: GatewayRegistration) -> None:
         self.worker = worker
@@ -93,9 +93,10 @@ class Registering:
         self.login = Login(entry.username.encode(), entry.password.encode())
 
     def begin(self, places: tuple[Address, ...] = ()) -> None:
-        """Send the REGISTER: each attempt to the next of the gateway's addresses.
+        """Send the REGISTER; each new attempt uses the gateway's next address.
 
-        One that is repeated keeps the `places` of the first, for a nonce is good where it was made.
+        A retry keeps the addresses of the first REGISTER, because a nonce is valid only at the
+        server that issued it.
         """
         if self.entry.register:
             self.note(AUTHENTICATING if self.login.answers else REGISTERING)
@@ -109,11 +110,11 @@ class Registering:
 
     @property
     def cseq(self) -> int:
-        """The number of this REGISTER."""
+        """The CSeq number of the current REGISTER."""
         return self.wanted.cseq + self.repeated
 
     def build(self, method: str, via: bytes, here: bytes) -> bytes:
-        """The datagram."""
+        """Build the REGISTER request."""
         entry, call_id = self.entry, self.wanted.call_id
         self.contact = entry.contact or f"sip:{user_of(entry.aor)}@{here.decode()}"
         registrar, tag = entry.registrar.encode(), call_id.partition("@")[0]
@@ -130,7 +131,7 @@ class Registering:
         return "".join(lines).encode()
 
     def answered(self, status: int, response: Message | None, places: tuple[Address, ...]) -> None:
-        """The final status, and the response unless we had to make the status up."""
+        """Handle the REGISTER's final status; `response` is None if it is locally generated."""
         if response is None:
             self.fail(TIMEOUT if status == UNANSWERED else INTERNAL_ERROR, status)
         elif 200 <= status < 300:
@@ -142,7 +143,7 @@ class Registering:
             self.fail(WRONG_CREDENTIALS if status in REFUSING else REGISTRAR_ERROR, status)
 
     def heeds(self, response: Message) -> bool:
-        """Whether we can do as a refusal says."""
+        """Adopt a challenge or Min-Expires from a response; return True if a retry can work."""
         if response.status in CHALLENGED:
             return self.entry.username != "" and self.login.learn(response)
         if response.status != TOO_BRIEF:
@@ -153,7 +154,7 @@ class Registering:
         return is_longer
 
     def succeed(self, response: Message) -> None:
-        """We are registered, or no longer."""
+        """Record a successful registration or unregistration from a 2xx response."""
         if not self.entry.register:
             self.note(NOT_REGISTERED)
             return
@@ -164,7 +165,7 @@ class Registering:
         self.note(REGISTERED, self.worker.wall + seconds)
 
     def fail(self, state: int, status: int) -> None:
-        """It has not worked; the timekeeper tries again."""
+        """Record and log a failed registration; the timekeeper retries it."""
         self.note(state)
         if is_told(self.wanted.attempt):
             self.worker.log.warning(
@@ -175,9 +176,9 @@ class Registering:
             )
 
     def note(self, state: int, until: int = 0) -> None:
-        """Say how it stands, where the timekeeper and `reg_list` look.
+        """Store the registration state in the gateway table, for the timekeeper and `reg_list`.
 
-        A later registration of this gateway may have begun: then that is what counts.
+        Nothing is stored if a newer registration of the gateway has started.
         """
         gateways = self.worker.features[Gateways]
         gateway = gateways.gateway(self.entry.name)
@@ -191,18 +192,18 @@ class Registering:
 
 
 class Register(ClientRequest):
-    """A REGISTER whose response is looked at as a whole."""
+    """An outbound REGISTER that passes the whole final response to its `Registering`."""
 
     registering: Registering
     response: Message | None = None
 
     def response_received(self, client: Transaction, response: Message, now: float) -> None:
-        """Keep the response for what comes of it."""
+        """Store the response for `finish`."""
         self.response = response
         super().response_received(client, response, now)
 
     def finish(self, status: int) -> None:
-        """Tell how it was answered."""
+        """Pass the final status and response to the registration, at most once."""
         if not self.finished:
             self.finished = True
             said = self.response
@@ -211,13 +212,14 @@ class Register(ClientRequest):
 
 
 def granted(response: Message, ours: bytes, asked: int) -> int:
-    """For how many seconds a registrar has taken our contact: it lists those of others as well.
+    """Return the expiry in seconds that the registrar granted for our contact.
 
-    Some write it in their own way; then a single one is ours.
+    The response also lists other contacts. Some registrars rewrite ours, so a single contact is
+    assumed to be ours.
     """
     try:
         contacts = parse_contacts(response.headers(CONTACT))
-    except BadMessage:  # it has said yes all the same
+    except BadMessage:  # the registration succeeded anyway
         contacts = []
     found = [each for each in contacts if is_same(each.uri, ours)] or contacts * (
         len(contacts) == 1
@@ -229,7 +231,7 @@ def granted(response: Message, ours: bytes, asked: int) -> int:
 
 
 def is_same(one: bytes, other: bytes) -> bool:
-    """Whether two contacts name the same user at the same place."""
+    """Return True if two contact URIs have the same user, host and port."""
     try:
         a, b = parse_uri(one), parse_uri(other)
     except BadMessage:
@@ -238,11 +240,11 @@ def is_same(one: bytes, other: bytes) -> bool:
 
 
 def seconds_in(value: bytes) -> int:
-    """A number of seconds, 0 for none; more than 32 bits are no time (RFC 3261 §20.19)."""
+    """Parse delta-seconds; return 0 if invalid or longer than 10 digits (RFC 3261 §20.19)."""
     value = value.strip()
     return int(value) if value.isdigit() and len(value) <= 10 else 0
 
 
 def user_of(aor: str) -> str:
-    """The user of an address of record."""
+    """Return the user part of an address of record."""
     return aor.partition(":")[2].rpartition("@")[0]

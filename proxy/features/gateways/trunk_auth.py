@@ -1,8 +1,8 @@
-"""Logins at gateways that ask who sends a request (RFC 3261 §22).
+"""Trunk authentication: responding to a gateway's digest challenge (RFC 3261 §22).
 
-The request goes there again with our credentials, under a higher CSeq that later requests of its
-call follow (dialogs/cseq.py). Whoever has sent it to us has no part in that: neither the challenge
-nor the refusal of a login is for them.
+The request is resent with the trunk's credentials and a higher CSeq, and later requests of the
+dialog are shifted to match. The original sender sees neither the challenge nor an authentication
+failure.
 """
 
 from __future__ import annotations
@@ -30,22 +30,22 @@ from proxy.shm.named_values import Pairs
 from proxy.sip.address import Address
 from proxy.sip.digest_client import CHALLENGED, Login
 
-OPENING = ("INVITE", "SUBSCRIBE", "REFER")  # more follows under the next numbers
+OPENING = ("INVITE", "SUBSCRIBE", "REFER")  # these create a dialog, so later CSeq numbers follow
 
 
 class GatewayLogin:
-    """What is said to one gateway about one request."""
+    """The digest authentication state of one request towards one gateway."""
 
     def __init__(self, gateways: Any, relay: Relay, gateway: Gateway, target: Target) -> None:
         self.gateways = gateways
         self.relay = relay
         self.gateway = gateway
         self.target = target
-        self.headers = target.headers  # without our credentials: those are for this target alone
+        self.headers = target.headers  # without credentials, which are for this target only
         self.login = Login(gateway.username, gateway.password)
 
     def is_asked(self, branch: Branch) -> bool:
-        """Whether a branch has ended with a question for our login."""
+        """Return True if a branch ended with a challenge and the gateway has credentials."""
         return (
             self.gateway.username != b""
             and branch.status in CHALLENGED
@@ -53,7 +53,7 @@ class GatewayLogin:
         )
 
     def answers(self, branch: Branch) -> bool:
-        """Make the request ready to go there again; False when the login is refused."""
+        """Add credentials and a new CSeq to the request; return False if they were rejected."""
         response = branch.response
         if response is None or not self.login.learn(response):
             return False
@@ -70,12 +70,12 @@ class GatewayLogin:
         return True
 
     def withdraw(self) -> None:
-        """The request may go elsewhere: under its own number, for whoever has had no other."""
+        """Restore the request's original CSeq, so that it can be sent to another gateway."""
         if self.relay.number:
             raise_number(self.relay, 0)
 
     def _number(self) -> int:
-        """The CSeq to go on with (§22.2): the one it has where nobody would remember another."""
+        """Return the CSeq for the retry (§22.2); unchanged if no dialog could track a shift."""
         relay, message = self.relay, self.relay.message
         dialog = relay.dialog
         if dialog is not None and dialog.leg >= 0:
@@ -87,14 +87,14 @@ class GatewayLogin:
 
 
 class WithinCall(ForkUser):
-    """Stands between a request within a call and its fork, once a gateway there has asked."""
+    """Wrapper for a fork's owner that retries a challenged in-dialog request with credentials."""
 
     def __init__(self, user: ForkUser, login: GatewayLogin) -> None:
         self.user = user
         self.login = login
 
     def settled(self, context: Fork, now: float) -> None:
-        """It has failed, or a gateway wants to know more."""
+        """Retry with credentials after a challenge; pass any other failure on to the owner."""
         branch = context.branches[-1]
         login = self.login
         if login.is_asked(branch):
@@ -111,12 +111,12 @@ class WithinCall(ForkUser):
         self.user.settled(context, now)
 
     def succeeded(self, context: Fork, now: float) -> None:
-        """It has a 2xx."""
+        """Pass the fork's success on to its owner."""
         self.user.succeeded(context, now)
 
 
 def logs_in(gateways: Any, user: ForkUser, context: Fork, now: float) -> bool:
-    """Whether a request within a call goes on to a gateway with the login that this wants."""
+    """Handle a gateway's challenge to an in-dialog request; False if that does not apply."""
     branch: Branch = context.branches[-1]
     worker, client = context.worker, branch.client
     if branch.status not in CHALLENGED or branch.response is None:
@@ -137,7 +137,7 @@ def logs_in(gateways: Any, user: ForkUser, context: Fork, now: float) -> bool:
 
 
 def is_on_its_way(relay: Relay, target: Target) -> bool:
-    """Whether a request goes where its call has gone, and not where policy or caller has led it."""
+    """Return True if a request follows its dialog's route, unchanged by policy or caller."""
     dialog = relay.dialog
     if dialog is None or not remote_target(dialog):
         return False
@@ -148,9 +148,10 @@ def is_on_its_way(relay: Relay, target: Target) -> bool:
 
 
 def gateway_on(gateways: Any, profiles: Pairs, address: Address, socket: bytes) -> Gateway | None:
-    """The gateway on one side of a call; `gateways` are the worker's.
+    """Return the gateway on one leg of a call, or None; `gateways` is the worker's `Gateways`.
 
-    The one that a call was brought to stands in its `profiles`; any other is known by its address.
+    The gateway that the call was routed to is named in its `profiles`; any other is found by
+    address.
     """
     brought_to = dict(profiles).get(GATEWAY, b"").decode()
     found: Gateway | None = gateways.gateway(brought_to) or gateways.sources.find(address, socket)
@@ -158,7 +159,7 @@ def gateway_on(gateways: Any, profiles: Pairs, address: Address, socket: bytes) 
 
 
 def number_within(dialog: Dialog, number: int) -> int:
-    """The CSeq for a request of a dialog that came with `number` and is sent once more; 0: none."""
+    """Allocate the CSeq for resending an in-dialog request received with `number`; 0: failed."""
     taken = 0
     tag, to_caller = leg_string(dialog.payload, dialog.leg, LEG_TAG), not dialog.from_caller
 
@@ -172,7 +173,7 @@ def number_within(dialog: Dialog, number: int) -> int:
 
 
 def refuse(worker: WorkerContext, gateways: Any, gateway: Gateway, branch: Branch) -> None:
-    """A gateway does not take our login: it has failed, and the operator is told."""
+    """Log that a gateway rejected the trunk credentials, and fail its branch with 503."""
     times = gateways.table.codes(gateway.row).get(branch.status, 1)
     if is_told(times):
         worker.log.warning(
@@ -182,5 +183,5 @@ def refuse(worker: WorkerContext, gateways: Any, gateway: Gateway, branch: Branc
 
 
 def new_cnonce(uniform: Callable[[], float]) -> bytes:
-    """A nonce of ours."""
+    """Return a random client nonce (cnonce)."""
     return b"%016x" % int(uniform() * 2**64)

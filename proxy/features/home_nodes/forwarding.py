@@ -1,9 +1,9 @@
-"""Phones that only another node reaches: by a connection, or because their NAT admits no other.
+"""Routing to phones that only their home node can reach, because of a connection or NAT.
 
-A binding has its node of origin. Where that belongs to another home, the request goes to the
-home's address with the Request-URI as it is, and a Route that is signed for this call. There it is
-for the phones that registered there, and for nobody else, so that it never comes back. Who sent it
-has asked for the password, counted the call and told the policy.
+Each binding records its node of origin. If that node has another home address, the request is sent
+there with its Request-URI unchanged and a Route signed for this call. That node delivers it only to
+its own bindings, so it cannot loop. The sending node has already authenticated the request, counted
+the call and run the policy.
 """
 
 from __future__ import annotations
@@ -22,13 +22,13 @@ if TYPE_CHECKING:
     from proxy.core.proxy_request import ProxyRequest
 
 PARAM = b";home="
-WOKEN = b";woken="  # in a Request-URI: the name of the only phone that is meant
-TRACKED_ELSEWHERE = b"0"  # no dialog has this did: whoever comes by our Route belongs to none here
-SILENCE = 2.0  # seconds: a home that lives says 100 to an INVITE within 200 ms
+WOKEN = b";woken="  # Request-URI parameter that selects a single push-woken phone
+TRACKED_ELSEWHERE = b"0"  # matches no dialog, so in-dialog requests are not tracked here
+SILENCE = 2.0  # seconds; a live home node sends 100 Trying within 200 ms
 
 
 class Homes(Feature):
-    """The homes of a cluster's nodes: `own` is this node's, `others` says that of each other."""
+    """The cluster's home addresses: `own` for this node, `others` by node ID."""
 
     def __init__(self, signer: Signer, own: bytes, others: dict[int, bytes]) -> None:
         self.signer = signer
@@ -44,7 +44,7 @@ class Homes(Feature):
         return deliver if request.from_home else policy
 
     def select_contacts(self, request: Any, called: bytes, contacts: list[Target]) -> list[Target]:
-        """The same phones, those of another home by one target that leads there."""
+        """Return the targets, replacing those of each other home node by one route to that node."""
         best: dict[bytes, int] = {}
         here: list[Target] = []
         for target in contacts:
@@ -61,7 +61,7 @@ class Homes(Feature):
         return here
 
     def towards(self, message: Message, called: bytes, phone: Target) -> Target | None:
-        """The way to a single phone that has woken up at another home; None: it is at ours."""
+        """Return a target for a push-woken phone at another home node; None if it is local."""
         home = self.others.get(phone.origin, b"")
         if not home or phone.sleeper is None:
             return None
@@ -75,20 +75,20 @@ class Homes(Feature):
         return target
 
     def vouches_for(self, message: Message) -> bool:
-        """Whether another home of ours has sent this request here."""
+        """Return True if a request has a valid signed Route from another node of the cluster."""
         wanted = PARAM + self._mac(message, self.own) + b">"
         return wanted in b",".join(message.values(ROUTE))
 
     def _mac(self, message: Any, home: bytes) -> bytes:
-        """No time is in it: the same request has the same branch, whoever sends it (R4).
+        """Sign a call for a home node, without a timestamp so that the branch is stable (R4).
 
-        `message` is any that has a Call-ID and a tag: a request of a policy's own is none yet.
+        `message` is any object with a Call-ID and From tag, such as an unsent policy request.
         """
         return self.signer.route_cookie(message.call_id, message.from_tag, b"home:" + home)
 
 
 def still_there(worker: WorkerContext, phones: list[Target]) -> list[Target]:
-    """The phones that are reached from here or another home, or can be woken."""
+    """Return the bindings that are reachable locally, via a home node or by push."""
     homes = worker.features.get(Homes)
     others = {} if homes is None else homes.others
     return [
@@ -103,7 +103,7 @@ def _preference(target: Target) -> int:
 
 
 async def deliver(request: ProxyRequest) -> None:
-    """What a request gets that another home has sent, in the place of the policy."""
+    """Deliver a request from another cluster node to local bindings, bypassing the policy."""
     if request.message.has(RECORD_ROUTE):
         request.record_route()
         request.relaying.did = TRACKED_ELSEWHERE

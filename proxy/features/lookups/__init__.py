@@ -1,1 +1,1 @@
-"""What a policy waits for."""
+"""Asynchronous HTTP and SQL lookups that a policy can await."""

@@ -1,8 +1,8 @@
-"""HTTP look-ups of policies: asked of the process `lookups`, bounded in number, size and time.
+"""HTTP lookups for policies, run by the `lookups` process and limited in count, size and time.
 
-A worker opens no connection. It puts the question into the ring of that process and goes on; the
-answer comes as an internal message. What cannot be asked or is not answered is an `HttpAnswer` with
-a `failure`, never an exception: what a call does without its look-up is for the policy to say.
+A worker opens no connection. It puts the request into that process's ring buffer, and the result
+arrives as an internal message. A failed lookup returns an `HttpAnswer` with `failure` set instead
+of raising, so the policy decides how the call continues.
 """
 
 from __future__ import annotations
@@ -30,9 +30,9 @@ FAILURES: Final = (
 )
 ANSWERED, TOO_LATE, UNREACHABLE, TOO_LARGE, TOO_MANY, DISABLED = range(len(FAILURES))
 
-PUSH_URL: Final = "push:"  # in the place of a URL: the service that wakes phones
+PUSH_URL: Final = "push:"  # instead of a URL: the push notification service
 
-_QUESTION: Final = Struct("<QHIHHB")  # id, worker, milliseconds, bytes of URL and type, has a body
+_QUESTION: Final = Struct("<QHIHHB")  # id, worker, milliseconds, URL length, type length, has body
 _ANSWER: Final = Struct("<QHB")  # id, status, failure
 _URL: Final = re.compile(r"https?://[!-~]+")
 _CONTENT_TYPE: Final = re.compile(r"[ -~]{1,128}")
@@ -40,7 +40,7 @@ _CONTENT_TYPE: Final = re.compile(r"[ -~]{1,128}")
 
 @dataclass(frozen=True, slots=True)
 class HttpAnswer:
-    """What came of a look-up: `status` and `body`, or status 0 and the `failure` in words."""
+    """The result of an HTTP lookup: `status` and `body`, or status 0 and a `failure` text."""
 
     status: int = 0
     body: bytes = b""
@@ -48,11 +48,11 @@ class HttpAnswer:
 
     @property
     def ok(self) -> bool:
-        """Whether there is an answer with a 2xx."""
+        """True if the lookup got a 2xx response."""
         return 200 <= self.status < 300
 
     def json(self, default: Any = None) -> Any:
-        """The body as JSON; `default` when it is none."""
+        """Return the body parsed as JSON, or `default` if it is not valid JSON."""
         try:
             return orjson.loads(self.body)
         except orjson.JSONDecodeError:
@@ -61,7 +61,7 @@ class HttpAnswer:
 
 @dataclass(frozen=True, slots=True)
 class HttpQuestion:
-    """One request to a web server; GET without a body, else POST."""
+    """An HTTP request for the `lookups` process: GET without a body, else POST."""
 
     number: int
     worker: int
@@ -71,7 +71,7 @@ class HttpQuestion:
     body: bytes | None = None
 
     def encode(self) -> bytes:
-        """It as it stands in the ring."""
+        """Encode the request for the ring buffer."""
         url, kind = self.url.encode(), self.content_type.encode()
         has_body = self.body is not None
         head = _QUESTION.pack(
@@ -81,7 +81,7 @@ class HttpQuestion:
 
     @classmethod
     def decode(cls, data: bytes) -> HttpQuestion:
-        """The reverse of `encode`."""
+        """Decode a request from the ring buffer."""
         number, worker, milliseconds, url, kind, has_body = _QUESTION.unpack_from(data)
         rest = data[_QUESTION.size :]
         body = rest[url + kind :] if has_body else None
@@ -90,12 +90,12 @@ class HttpQuestion:
 
 
 def encode_answer(number: int, status: int, failure: int, body: bytes = b"") -> bytes:
-    """An answer as an internal message carries it."""
+    """Encode a lookup's result as an internal message."""
     return _ANSWER.pack(number, status, failure) + body
 
 
 class HttpLookup(Pending):
-    """One look-up that a policy awaits."""
+    """A pending HTTP lookup that a policy awaits."""
 
     def __init__(self, lookups: Lookups | None = None, number: int = 0) -> None:
         super().__init__()
@@ -103,19 +103,19 @@ class HttpLookup(Pending):
         self.number = number
 
     def outcome(self) -> HttpAnswer:
-        """What `await` gives."""
+        """Return the lookup's `HttpAnswer`, with a failure text if it timed out."""
         result = self.result
         return failed(TOO_LATE) if result is LATE else result
 
     def fire(self, timer: int, now: float) -> None:
-        """Nobody has answered in time."""
+        """Fail the lookup because its deadline has passed."""
         if self.lookups is not None and not self.done:
             self.lookups.forget(self.number)
         super().fire(timer, now)
 
 
 class Lookups:
-    """The look-ups that a worker has asked for; `send` puts a question into the ring."""
+    """One worker's pending HTTP lookups; `send` puts a request into the ring buffer."""
 
     def __init__(
         self,
@@ -125,7 +125,7 @@ class Lookups:
         pendings: Pendings,
         counters: Counters,
     ) -> None:
-        """`first` is a number that no predecessor of this worker has come to."""
+        """Initialise the client; `first` must exceed every ID used by earlier workers."""
         self.worker = worker
         self.number = first
         self.send = send
@@ -136,7 +136,7 @@ class Lookups:
     def ask(
         self, url: str, body: bytes | None, content_type: str, seconds: float, now: float
     ) -> HttpLookup:
-        """Ask; what is returned is finished within `seconds`."""
+        """Start an HTTP lookup; the returned object completes within `seconds`."""
         self.number += 1
         lookup = HttpLookup(self, self.number)
         question = HttpQuestion(
@@ -150,33 +150,33 @@ class Lookups:
         return lookup
 
     def answered(self, data: bytes) -> None:
-        """An answer has come; one that is too late, or for a predecessor, is not missed."""
+        """Handle a lookup's result; late results and those for a former worker are ignored."""
         number, status, failure = _ANSWER.unpack_from(data)
         lookup = self.open.pop(number, None)
         if lookup is not None:
             self.end(lookup, HttpAnswer(status, data[_ANSWER.size :], FAILURES[failure]))
 
     def end(self, lookup: HttpLookup, answer: HttpAnswer) -> None:
-        """Give a look-up its answer."""
+        """Complete a lookup with its result, counting a failure."""
         if answer.failure:
             self.counters.add(LOOKUP_FAILURES, 1)
-        if lookup.done:  # refused: it is LATE already, which says less
+        if lookup.done:  # rejected: replace LATE with the more specific failure
             lookup.result = answer
         lookup.finish(answer)
 
     def forget(self, number: int) -> None:
-        """A look-up is not waited for any more."""
+        """Remove a lookup that has timed out, and count the failure."""
         self.counters.add(LOOKUP_FAILURES, 1)
         self.open.pop(number, None)
 
 
 def failed(failure: int) -> HttpAnswer:
-    """An answer that says why there is none."""
+    """Return an `HttpAnswer` for the failure code `failure`."""
     return HttpAnswer(failure=FAILURES[failure])
 
 
 def check_question(url: str, body: bytes | None, content_type: str) -> None:
-    """ValueError for what is no question; a network has no part in that."""
+    """Raise ValueError if the URL, body or content type of a lookup is invalid."""
     if not _URL.fullmatch(url) or len(url) > URI_BYTES:
         raise ValueError(f"{url!r} is no http or https URL of at most {URI_BYTES} characters")
     if body is not None and len(body) > HTTP_QUESTION_BYTES:

@@ -1,8 +1,8 @@
-"""SQL questions of policies: answered by the process `storage`, bounded in number, size and time.
+"""SQL queries for policies, run by the `storage` process and limited in count, size and time.
 
-A query only reads. Whoever changes rows and gets no answer in time cannot tell whether they have
-been changed, and a policy that is asked again does it again. Values from a network travel beside
-the statement and never in it: one that holds a text in quotes is refused.
+A query is read-only. After a timeout, a write may or may not have been applied, and a policy that
+runs again repeats it. Values are always bound as parameters; a statement that contains quoted text
+is rejected.
 """
 
 from __future__ import annotations
@@ -38,9 +38,9 @@ _NAME: Final = re.compile(r":([A-Za-z_]\w*)")
 
 @dataclass(frozen=True, slots=True)
 class SqlAnswer:
-    """What came of a query: rows by the names of their columns, or the `failure` in words.
+    """The result of an SQL query: rows as dicts by column name, or a `failure` text.
 
-    A value is bytes, numbers in decimal; None is NULL.
+    Values are bytes, with numbers in decimal; None is NULL.
     """
 
     rows: list[dict[str, bytes | None]] = field(default_factory=list)
@@ -48,56 +48,56 @@ class SqlAnswer:
 
     @property
     def ok(self) -> bool:
-        """Whether the database has answered, be it with no row at all."""
+        """True if the query succeeded, even with no rows."""
         return not self.failure
 
     @property
     def first(self) -> dict[str, bytes | None]:
-        """The first row; an empty one when there is none."""
+        """The first row, or an empty dict if there is none."""
         return self.rows[0] if self.rows else {}
 
 
 @dataclass(frozen=True, slots=True)
 class SqlChange:
-    """What came of a change: how many rows it has changed, or the `failure` in words."""
+    """The result of an SQL write: the number of changed rows, or a `failure` text."""
 
     count: int = 0
     failure: str = ""
 
     @property
     def ok(self) -> bool:
-        """Whether the database has done it, be it to no row at all."""
+        """True if the statement succeeded, even if it changed no rows."""
         return not self.failure
 
 
 class SqlChanging(Pending):
-    """A change of rows, which is made whether or not anybody awaits what comes of it."""
+    """A pending SQL write, which is executed whether or not it is awaited."""
 
     def __init__(self, counters: Counters) -> None:
         super().__init__()
         self.counters = counters
 
     def finish(self, result: Any) -> None:
-        """The storage process has answered, or it is too late."""
+        """Complete with the storage process's result or a timeout, counting a failure."""
         if not self.done and answer_of(result).failure:
             self.counters.add(SQL_QUERY_FAILURES, 1)
         super().finish(result)
 
     def outcome(self) -> SqlChange:
-        """What `await` gives."""
+        """Return the write's result as an `SqlChange`."""
         answer = answer_of(self.result)
         return SqlChange(int(answer.first.get("count") or 0), answer.failure)
 
 
 class SqlQuery(Pending):
-    """One query that a policy awaits; its result is what the storage process has answered."""
+    """A pending SQL query that a policy awaits."""
 
     def __init__(self, counters: Counters) -> None:
         super().__init__()
         self.counters = counters
 
     def outcome(self) -> SqlAnswer:
-        """What `await` gives."""
+        """Return the query's result as an `SqlAnswer`, counting a failure."""
         answer = answer_of(self.result)
         if answer.failure:
             self.counters.add(SQL_QUERY_FAILURES, 1)
@@ -105,14 +105,14 @@ class SqlQuery(Pending):
 
 
 class SqlQueries:
-    """The queries of one worker's policies; `ask` asks the storage process."""
+    """One worker's SQL client for policies; `ask` sends a request to the storage process."""
 
     def __init__(self, ask: Ask, counters: Counters) -> None:
         self.ask = ask
         self.counters = counters
 
     def query(self, statement: str, values: dict[str, Value], seconds: float) -> SqlQuery:
-        """Ask; what is returned is finished within `seconds`."""
+        """Start a read-only query; the returned object completes within `seconds`."""
         fields = encode_query(statement, values, seconds)
         self.counters.add(SQL_QUERIES, 1)
         asked = SqlQuery(self.counters)
@@ -120,7 +120,7 @@ class SqlQueries:
         return asked
 
     def change(self, statement: str, values: dict[str, Value], seconds: float) -> SqlChanging:
-        """Change rows; what is returned is finished within `seconds`."""
+        """Start an SQL write; the returned object completes within `seconds`."""
         fields = encode_change(statement, values, seconds)
         self.counters.add(SQL_QUERIES, 1)
         asked = SqlChanging(self.counters)
@@ -129,7 +129,7 @@ class SqlQueries:
 
 
 def answer_of(result: Any) -> SqlAnswer:
-    """What the storage process has answered, or LATE, as a policy sees it."""
+    """Convert a result from the storage process, or LATE, to an `SqlAnswer`."""
     if result is LATE:
         return SqlAnswer(failure=FAILURES[Status.TOO_LATE])
     if result.status != Status.ANSWERED or not result.rows:
@@ -140,14 +140,14 @@ def answer_of(result: Any) -> SqlAnswer:
 
 
 def encode_change(statement: str, values: dict[str, Value], seconds: float) -> Fields:
-    """As `encode_query`, for a statement that changes rows."""
+    """Validate and encode an INSERT, UPDATE, DELETE or REPLACE statement and its values."""
     return encode_query(statement, values, seconds, _CHANGES)
 
 
 def encode_query(
     statement: str, values: dict[str, Value], seconds: float, verbs: re.Pattern[str] = _READS
 ) -> Fields:
-    """The fields of the question; ValueError for what is none: the policy is at fault."""
+    """Validate and encode a statement for the storage process; raise ValueError if invalid."""
     if not 0 < seconds <= SQL_SECONDS:
         raise ValueError(f"a query may take up to {SQL_SECONDS} seconds")
     if len(statement) > SQL_STATEMENT_BYTES or len(values) > SQL_VALUES:
@@ -172,14 +172,14 @@ def encode_query(
 
 
 def encode_value(value: Value) -> bytes | None:
-    """A value with its kind before it."""
+    """Encode a query parameter with a one-letter type prefix; None stays None."""
     if value is None:
         return None
     if isinstance(value, bool) or not isinstance(value, str | bytes | int | float):
         raise TypeError(f"a value is text, bytes, a number or None, not {value!r}")
     if isinstance(value, bytes):
         text, kind = value, b"s"
-    elif isinstance(value, str):  # of a subclass too, whatever its str() says
+    elif isinstance(value, str):  # includes subclasses, ignoring their `__str__`
         text, kind = value.encode("utf-8", "replace"), b"s"
     elif isinstance(value, int):
         text, kind = b"%d" % value, b"i"
@@ -191,7 +191,7 @@ def encode_value(value: Value) -> bytes | None:
 
 
 def decode_query(fields: Fields) -> tuple[float, str, dict[str, Value]]:
-    """Seconds, statement and values of a question; ValueError when it is none."""
+    """Decode a query into (timeout in seconds, statement, values), or raise ValueError."""
     if len(fields) < 2 or len(fields) % 2 or fields[0] is None or fields[1] is None:
         raise ValueError("a query is cut short")
     names, values = fields[2::2], fields[3::2]
@@ -201,7 +201,7 @@ def decode_query(fields: Fields) -> tuple[float, str, dict[str, Value]]:
 
 
 def decode_value(field_: bytes | None) -> Value:
-    """The opposite of `encode_value`; what is no UTF-8 is shown so."""
+    """Decode a query parameter; invalid UTF-8 becomes replacement characters."""
     if field_ is None:
         return None
     text = field_[1:].decode("utf-8", "replace")

@@ -1,1 +1,1 @@
-"""Calls whose media a relay (rtpengine) carries."""
+"""Media anchoring: calls whose RTP passes through a media relay (rtpengine)."""

@@ -1,4 +1,4 @@
-"""What a policy says when it has the media of a call anchored."""
+"""Validation of media anchoring options: the implementation of `request.anchor_media()`."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from proxy.core.proxy_request import ProxyRequest
 
 CODEC: Final = re.compile(r"[A-Za-z0-9.\-]{1,32}(/[0-9]{1,6}){0,2}")
-Networks = tuple[str, str] | None  # the engine's names for those of caller and callee
+Networks = tuple[str, str] | None  # the relay's interface names for caller and callee
 
 
 def anchor(
@@ -27,9 +27,9 @@ def anchor(
     engines: int = 0,
     codecs: Collection[str] = (),
 ) -> bool:
-    """Have an engine of a set carry the media of the call that a request sets up.
+    """Anchor a new call's media at a relay of the set `engines`.
 
-    False: there is none.
+    Return False if there is no such set or the request does not create a tracked call.
     """
     for profile in (caller, callee):
         if profile and profile not in PROFILES:
@@ -47,7 +47,7 @@ def anchor(
     if request.in_dialog or not track_call(request):
         return False
     dialog = request.relaying.dialog
-    if dialog is None:  # a spiral: the call is tracked where it came by first
+    if dialog is None:  # a spiral: the call is tracked on its first pass
         return False
     session = MediaSession(
         group=str(engines or ""),

@@ -1,7 +1,7 @@
-"""The branches of a request whose descriptions pass an engine: the offer on its way, and answers.
+"""Forking for calls with a media relay, which rewrites the SDP of requests and responses.
 
-What waits for an engine is a branch that does not know yet where to go, or a response that has not
-come yet. So all else is as in any fork.
+A branch that waits for the relay is treated as still resolving its address, and a waiting response
+as not yet received. Everything else works as in any fork.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from proxy.sip.message import Message
 
 
 def fork_for(relay: Relay, dialog: Dialog) -> Fork:
-    """The fork of a request that belongs to an anchored call."""
+    """Create the fork for a request of an anchored call; a plain one if it needs no relay."""
     media = media_of(relay.worker, dialog)
     if media is None or relay.message.method not in DESCRIBING:
         return Fork.__new__(Fork)
@@ -36,25 +36,26 @@ def fork_for(relay: Relay, dialog: Dialog) -> Fork:
 
 
 class AnchoredFork(Fork):
-    """A fork whose messages an engine sees first."""
+    """A fork that passes the SDP of its request and responses through the media relay."""
 
     def anchor(self, media: Anchoring, message: Message, dialog: Dialog) -> None:
-        """What a fork does not know."""
+        """Initialise the media relay state of the fork."""
         self.media = media
         self.came = message
-        self.offers: dict[bytes, Message | None] = {}  # as they go on; b"": one for all
-        self.asking: dict[bytes, list[Branch]] = {}  # which wait for them
+        # rewritten requests by Via branch; b"": shared by all
+        self.offers: dict[bytes, Message | None] = {}
+        self.asking: dict[bytes, list[Branch]] = {}  # branches waiting for each of those
         self.anchored = dialog
         self.alike = not message.to_tag and is_plain(session_of(dialog))
-        self.held: deque[tuple[Branch, Message]] = deque()  # responses, in their order
+        self.held: deque[tuple[Branch, Message]] = deque()  # queued responses, in order of arrival
 
     # -- requests -----------------------------------------------------------------------------
 
     def call(self, branch: Branch, now: float) -> None:
-        """Send the request of a branch, once the engine has seen it."""
+        """Send a branch's request once the media relay has rewritten its SDP."""
         message = self.relay.message
         if message is not self.came and message not in self.offers.values():
-            self.came = message  # with another body, by the policy
+            self.came = message  # the policy has replaced the body
             self.offers.clear()
         address = branch.address or branch.addresses[branch.attempt]
         name = self.name_of(branch, address)
@@ -73,9 +74,9 @@ class AnchoredFork(Fork):
             go_on(self.came)
 
     def name_of(self, branch: Branch, address: Address) -> bytes:
-        """The Via branch of an offer for this one alone; b"" for what all get alike.
+        """Return the Via branch if this branch needs its own offer, or b"" for the shared one.
 
-        A second callee of one offer would lack what encryption and other networks need.
+        A shared offer cannot give each callee its own encryption or network.
         """
         source = self.relay.source
         is_plain = not {address.transport, source.transport} & BROWSERS
@@ -85,7 +86,7 @@ class AnchoredFork(Fork):
         return self.relay.branch(branch.target, attempt)
 
     def described(self, name: bytes, offer: Message | None) -> None:
-        """The engine has seen the request; None: nobody can carry the media."""
+        """Send the branches that waited for a rewritten offer; with None, fail them with 503."""
         now = self.worker.now
         self.offers[name] = offer
         for branch in self.asking.pop(name):
@@ -98,7 +99,7 @@ class AnchoredFork(Fork):
                 self.call(branch, now)
 
     def forget_failures(self) -> None:
-        """All has failed: within a call, what held before holds on."""
+        """Free the failure responses, and roll back a rejected in-dialog offer at the relay."""
         Fork.forget_failures(self)
         if self.within:
             self.media.refused(self.anchored, self.came)
@@ -106,7 +107,7 @@ class AnchoredFork(Fork):
     # -- responses ----------------------------------------------------------------------------
 
     def receive(self, branch: Branch, message: Message, now: float) -> None:
-        """A response: it goes on in its turn. The engine knows the sides by their own names."""
+        """Queue a response for the media relay, which needs the unhidden dialog identifiers."""
         if message.via_count == 1:
             message = revealed(self.worker, message)
             self.hides = message.via_count > 1
@@ -115,7 +116,7 @@ class AnchoredFork(Fork):
             self.go_on()
 
     def go_on(self) -> None:
-        """Let responses pass, up to the first that the engine has to see."""
+        """Process queued responses in order, until one has to wait for the media relay."""
         while self.held:
             branch, message = self.held[0]
             if 100 < message.status < 300 and self.media.describe(
@@ -126,13 +127,13 @@ class AnchoredFork(Fork):
             self.take(branch, message)
 
     def seen(self, response: Message | None) -> None:
-        """The engine has seen the first; where none takes it, sides have to find each other."""
+        """Forward the first queued response as rewritten, or unchanged if the relay failed."""
         branch, came = self.held.popleft()
         self.take(branch, response or came)
         self.go_on()
 
     def take(self, branch: Branch, message: Message) -> None:
-        """What any fork does with a response."""
+        """Handle a response as a plain `Fork` does."""
         now = self.worker.now
         try:
             Fork.receive(self, branch, message, now)
@@ -141,6 +142,6 @@ class AnchoredFork(Fork):
 
 
 def is_plain(session: MediaSession) -> bool:
-    """Whether callees need nothing of their own from the engine, as far as the policy knows."""
+    """Return True if a session asks for no particular networks, codecs or encryption."""
     has_wishes = session.networks or session.codecs
     return not has_wishes and {session.caller, session.callee} <= {"", "rtp"}

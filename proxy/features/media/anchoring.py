@@ -1,7 +1,7 @@
-"""Calls whose media an engine carries: each description passes it on its way to the other side.
+"""Media anchoring: passes each SDP of a call through its media relay (rtpengine).
 
-`describe` is for whatever brings a message on: a fork, or what comes by without a transaction. The
-message goes on when the engine has answered; the worker does other things meanwhile.
+`Anchoring.describe` is used both by forks and by stateless forwarding. The message is forwarded
+once the relay has responded; the worker does not block meanwhile.
 """
 
 from __future__ import annotations
@@ -29,32 +29,32 @@ if TYPE_CHECKING:
     from proxy.core.context import WorkerContext
     from proxy.gateways.choice import Selection
 
-GoOn = Callable[[Message | None], None]  # None: no engine has taken it
-ROUNDS: Final = 3  # that an engine is asked if there is no other: it may be busy
+GoOn = Callable[[Message | None], None]  # called with None if no media relay accepted the SDP
+ROUNDS: Final = 3  # attempts if there is no other relay, because it may just be busy
 DESCRIBING: Final = ("INVITE", "UPDATE", "PRACK", "ACK")
 
 
 def is_anchored(dialog: Dialog) -> bool:
-    """Whether an engine carries the media of a call."""
+    """Return True if a call's media is anchored at a media relay."""
     return get_u32(dialog.payload, AT_FLAGS) & MEDIA != 0
 
 
 class Anchoring:
-    """What one worker does about the media of its calls."""
+    """One worker's control of the media relay sessions of its calls."""
 
     def __init__(self, worker: WorkerContext, engines: MediaEngines) -> None:
         self.worker = worker
         self.engines = engines
-        self.ending: set[bytes] = set()  # calls whose end the engine is being told
-        self.music = ""  # a file on the engines' machines, for who waits (music.py)
-        self.silent: set[str] = set()  # engines of which the log says that they could not play it
+        self.ending: set[bytes] = set()  # calls with a pending `delete` command
+        self.music = ""  # path of the music-on-hold file on the relay hosts
+        self.silent: set[str] = set()  # relays whose playback failure has been logged
 
     def begin(self, dialog: Dialog, session: MediaSession) -> bool:
-        """Have the media of a call that is being set up carried."""
+        """Mark a new call as anchored and store its media session; return False on failure."""
         return dialog.change(partial(write, session=session, flag=MEDIA))
 
     def open(self, dialog: Dialog) -> Dialog | None:
-        """A call as it is at this moment."""
+        """Return the current state of a dialog, or None if its record is gone."""
         tracker = self.worker.dialogs
         found = None if tracker is None else tracker.open(dialog.key)
         return found if found is not None and found.did == dialog.did else None
@@ -68,11 +68,11 @@ class Anchoring:
         branch: bytes = b"",
         is_exact: bool = False,
     ) -> bool:
-        """Let the engine see a message; False: it need not, and the message goes on as it is.
+        """Rewrite a message's SDP at the media relay; return False if that is not needed.
 
-        `go_on` gets it with the description for the other side, perhaps before this returns.
-        `receiver` is where it goes, `branch` that of an offer for one of several. `is_exact`: media
-        come from where the message says, and the engine sends them nowhere else.
+        `go_on` receives the rewritten message, possibly before this method returns. `receiver` is
+        the message's destination, and `branch` the Via branch of a per-branch offer. With
+        `is_exact`, the relay uses the SDP's address and does not learn another from incoming RTP.
         """
         current = self.open(dialog)
         if current is None or not is_anchored(current):
@@ -90,7 +90,10 @@ class Anchoring:
         return True
 
     def pass_silent(self, dialog: Dialog, session: MediaSession, message: Message) -> bool:
-        """A message without a description: it may ask for an offer, or say whose answer counts."""
+        """Update the offer/answer state for a message without SDP; always return False.
+
+        Such an INVITE requests an offer, and such a 2xx selects which early answer applies.
+        """
         by, to = parties(message)
         if message.is_request:
             if message.method == "INVITE" and session.offerer:
@@ -106,13 +109,14 @@ class Anchoring:
         return False
 
     def refused(self, dialog: Dialog, message: Message) -> None:
-        """An offer within a call has been refused: let the engine go back to what held before.
+        """Roll the media relay back after an in-dialog offer was rejected.
 
-        Engines have no word for it, so offer and answer of that time are made once more, unless the
-        offer was tried elsewhere.
+        rtpengine has no rollback command, so the previous offer and answer are replayed, unless the
+        offer went to a new relay session.
         """
         current = self.open(dialog)
-        by, to = message.from_tag, message.to_tag  # of the request, or of its refusal
+        # the same in the request and in its failure response
+        by, to = message.from_tag, message.to_tag
         session = MediaSession() if current is None else session_of(current)
         if current is None or session.offerer != by or not session.before or not session.has(to):
             return
@@ -129,7 +133,7 @@ class Anchoring:
         keep(current, session)
 
     def leave(self, dialog: Dialog, engine: str, name: bytes) -> None:
-        """Have an engine let go of a call that another carries now."""
+        """Delete a call's session on its previous media relay after the call has moved."""
         done = partial(self.left, dialog, engine, name)
         if self.engines.is_down(engine):
             done(None)
@@ -137,7 +141,7 @@ class Anchoring:
             self.engines.release(engine, name, done, caller_of(dialog))
 
     def left(self, dialog: Dialog, engine: str, name: bytes, answer: Answer | None) -> None:
-        """What was heard there counts, and a silent engine is told when it is back."""
+        """Store a previous relay's call statistics; without a response, retry the delete later."""
         current = self.open(dialog)
         if answer is None:
             self.engines.owed.append((engine, name))
@@ -145,7 +149,7 @@ class Anchoring:
             current.change(partial(hear, found=quality_of(answer, caller_of(current))))
 
     def release(self, dialog: Dialog) -> None:
-        """A call has ended: so does its media. Whoever asks again does no harm."""
+        """Delete an ended call's media relay sessions; this is idempotent."""
         session = session_of(dialog)
         name = name_at_engine(dialog, session.number)
         if not session.engine:
@@ -159,7 +163,7 @@ class Anchoring:
                 self.leave(dialog, session.engine, name_at_engine(dialog, session.number))
 
     def released(self, dialog: Dialog, name: bytes, answer: Answer | None) -> None:
-        """The engine has let go of a call, unless it is silent: then it will be told again."""
+        """Store the call quality from a `delete` response; without one, it is retried later."""
         self.ending.discard(name)
         current = self.open(dialog)
         if current is None or answer is None or current.is_live:
@@ -177,7 +181,7 @@ class Anchoring:
 
 
 class Telling:
-    """One description on its way through an engine."""
+    """One SDP offer or answer being sent to a media relay, with failover to other relays."""
 
     def __init__(
         self,
@@ -198,13 +202,13 @@ class Telling:
         self.receiver = receiver
         self.branch = branch
         self.is_exact = is_exact
-        self.engine = ""  # that is being asked
-        self.rounds = 0  # times that any was asked
-        self.choice: Selection | None = None  # where else it may be tried
-        self.changes = False  # a session that there is
+        self.engine = ""  # the relay being queried
+        self.rounds = 0  # commands sent so far
+        self.choice: Selection | None = None  # relays left to fail over to
+        self.changes = False  # True for a new offer in an established session
 
     def begin(self, session: MediaSession) -> None:
-        """Ask the engine of the call, or the first that may get it."""
+        """Send the SDP to the call's media relay, selecting one if it has none or it is down."""
         engines = self.anchoring.engines
         self.engine = session.engine
         self.changes = session.has(*parties(self.message)) and not session.answers(self.message)
@@ -221,9 +225,9 @@ class Telling:
         self.ask(session)
 
     def choose(self, session: MediaSession) -> bool:
-        """Bring the call to the next engine; False: there is none left."""
+        """Assign the call to the next media relay; return False if none is left."""
         if session.engine != self.engine:
-            return True  # another branch has done so
+            return True  # another branch has already failed over
         wall_ms = self.anchoring.worker.wall_ms
         engine = self.choice and self.choice.next(wall_ms)
         if self.choice and engine and engine.name == session.engine:
@@ -234,7 +238,7 @@ class Telling:
         return True
 
     def bring_to(self, engine: str, session: MediaSession) -> None:
-        """Note it before the engine is told: whoever comes after us has to release it."""
+        """Store the chosen relay before using it, so that another worker can release it."""
         if self.changes:
             session.move(engine, self.anchoring.worker.wall_ms)
         else:
@@ -242,13 +246,13 @@ class Telling:
         keep(self.dialog, session)
 
     def ask(self, session: MediaSession) -> None:
-        """Tell the engine."""
+        """Send the offer or answer command to the session's media relay."""
         self.engine = session.engine
         self.rounds += 1
         self.anchoring.engines.ask(self.engine, self.command(session), self.answered)
 
     def command(self, session: MediaSession) -> dict[str, Value]:
-        """What the engine is told: of an offer all it needs, for it may have been restarted."""
+        """Build the ng command. An offer has all options, because the relay may have restarted."""
         by, to = parties(self.message)
         caller = caller_of(self.dialog)
         name = name_at_engine(self.dialog, session.number)
@@ -278,7 +282,7 @@ class Telling:
         return asked
 
     def answered(self, answer: Answer | None) -> None:
-        """The engine has said something, or nothing."""
+        """Handle the media relay's response or timeout: deliver the SDP, retry or fail."""
         current = self.anchoring.open(self.dialog)
         sent = None if answer is None else answer.get(b"sdp")
         if current is not None:
@@ -294,10 +298,10 @@ class Telling:
             self.fail()
 
     def asks_on(self, session: MediaSession, answer: Answer | None) -> bool:
-        """Ask the next engine, or if there is none the silent one again; False: that is no use."""
+        """Try the next relay, or the unresponsive one again; return False to give up."""
         engines = self.anchoring.engines
         asked = (self.engine, name_at_engine(self.dialog, session.number))
-        is_home = self.changes and not session.former  # it has the call, whatever becomes of this
+        is_home = self.changes and not session.former  # that relay keeps the session either way
         if self.choose(session):
             if answer is None and not is_home:
                 engines.owed.append(asked)
@@ -311,7 +315,7 @@ class Telling:
         return True
 
     def keep(self, session: MediaSession, answer: Answer, sent: bytes) -> None:
-        """Remember what the engine has made of it."""
+        """Store the rewritten SDP in the session, and release a replaced relay session."""
         session.note(self.message, self.text, sent)
         if self.branch:
             session.branches += b" " + self.branch
@@ -328,33 +332,33 @@ class Telling:
             self.anchoring.leave(self.dialog, engine, name_at_engine(self.dialog, number))
 
     def fail(self) -> None:
-        """No engine takes it."""
+        """Report that no media relay accepted the SDP."""
         self.anchoring.worker.counters.add(MEDIA_FAILURES, 1)
         self.go_on(None)
 
 
-# -- what engines are told ------------------------------------------------------------------------
+# -- ng commands ----------------------------------------------------------------------------------
 
 
 def name_at_engine(dialog: Dialog, number: str) -> bytes:
-    """What engines call it: a caller may use its Call-ID again, and a call may come back."""
+    """Return a call's ID at the media relay; unique even for a reused Call-ID or a move back."""
     name = dialog.call_id + b"/" + dialog.did
     return name + b"/" + number.encode() if number else name
 
 
 def offer_of(name: bytes, by: bytes, to: bytes, text: bytes) -> dict[str, Value]:
-    """One side offers a session to another, who may not be known yet."""
+    """Build the `offer` command from tag `by` to tag `to`, which may still be empty."""
     said = described("offer", name, by, text)
     return {**said, "to-tag": to} if to else said
 
 
 def answer_of(name: bytes, offerer: bytes, by: bytes, text: bytes) -> dict[str, Value]:
-    """One side answers the offer of another."""
+    """Build the `answer` command for the party `by`, which answers `offerer`."""
     return {**described("answer", name, offerer, text), "to-tag": by}
 
 
 def described(command: str, name: bytes, offerer: bytes, text: bytes) -> dict[str, Value]:
-    """What offer and answer have in common."""
+    """Build the fields that the `offer` and `answer` commands share."""
     return {
         "command": command,
         "call-id": name,
@@ -364,33 +368,33 @@ def described(command: str, name: bytes, offerer: bytes, text: bytes) -> dict[st
     }
 
 
-# -- what the record keeps ------------------------------------------------------------------------
+# -- state in the dialog record -------------------------------------------------------------------
 
 
 def caller_of(dialog: Dialog) -> bytes:
-    """The caller's tag."""
+    """Return the caller's tag from a dialog's key."""
     return dialog.key.split(b"\0", 2)[1]
 
 
 def session_of(dialog: Dialog) -> MediaSession:
-    """What is known of the media of a call."""
+    """Decode the media session stored in a dialog's record."""
     return MediaSession.decode(dialog.record().media)
 
 
 def keep(dialog: Dialog, session: MediaSession) -> None:
-    """Put it into the record."""
+    """Store a media session in its dialog's record."""
     dialog.change(partial(write, session=session, flag=0))
 
 
 def write(record: DialogRecord, session: MediaSession, flag: int) -> bool:
-    """The media of a call, as it is from now on."""
+    """Write a media session into a dialog record and set `flag`."""
     record.media = session.encode()
     record.flags |= flag
     return True
 
 
 def hear(record: DialogRecord, found: Found) -> bool:
-    """Note what an engine has heard of a call that goes on."""
+    """Add a media relay's call quality statistics to the record of a live call."""
     if not found or record.flags & SEALED:
         return False
     record.heard = with_found(record.heard, in_all(record.heard, found))
@@ -398,7 +402,7 @@ def hear(record: DialogRecord, found: Found) -> bool:
 
 
 def let_go(record: DialogRecord, found: Found) -> bool:
-    """No engine has anything of it; `found` is how it was."""
+    """Clear a record's media session and store the final call quality `found`."""
     record.media, record.heard = b"", with_found(record.heard, found)
     record.flags &= ~MEDIA
     return True

@@ -1,4 +1,4 @@
-"""Bencode, in which rtpengine speaks: numbers, texts, lists and dictionaries."""
+"""Bencode, the encoding of rtpengine's ng protocol: integers, strings, lists and dicts."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ Value = int | str | bytes | Sequence["Value"] | Mapping[str, "Value"]
 
 
 def encoded(value: Value) -> bytes:
-    """A value as it travels."""
+    """Encode a value as bencode."""
     if isinstance(value, int):
         return b"i%de" % value
     if isinstance(value, (str, bytes)):
@@ -24,7 +24,7 @@ def encoded(value: Value) -> bytes:
 
 
 def decoded(data: bytes) -> Any:
-    """The value that these bytes are, with texts as bytes; ValueError when they are none."""
+    """Decode bencoded data, with strings as bytes; raise ValueError if it is invalid."""
     try:
         value, end = _value(data, 0)
     except (IndexError, RecursionError, TypeError) as error:

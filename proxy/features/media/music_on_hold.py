@@ -1,4 +1,4 @@
-"""Music that a media engine plays to who waits, from a file on its own machine."""
+"""Music on hold played by the media relay, from a file on the relay's host."""
 
 from __future__ import annotations
 
@@ -10,11 +10,11 @@ from proxy.features.media.anchoring import Anchoring, name_at_engine, session_of
 from proxy.features.media.bencode import Value
 from proxy.features.media.relays import Answer, ignore
 
-REPEATED: Final = 100_000  # times, so that a short tune lasts as well
+REPEATED: Final = 100_000  # repeat count, so that a short file lasts too
 
 
 def play(media: Anchoring, dialog: Dialog, tag: bytes) -> None:
-    """Let one side of a call hear music, if there is any."""
+    """Start music on hold for the party with `tag`, if music is configured."""
     session = session_of(dialog)
     if media.music and session.engine:
         command = about(dialog, tag, "play media")
@@ -23,21 +23,22 @@ def play(media: Anchoring, dialog: Dialog, tag: bytes) -> None:
 
 
 def stop(media: Anchoring, dialog: Dialog, tag: bytes) -> None:
-    """Let it hear whoever talks to it."""
+    """Stop music on hold for the party with `tag`."""
     session = session_of(dialog)
     if media.music and session.engine:
         command = about(dialog, tag, "stop media")
-        media.engines.ask(session.engine, command, ignore, True)  # a new offer has ended it, too
+        # a new offer may have stopped it already
+        media.engines.ask(session.engine, command, ignore, True)
 
 
 def about(dialog: Dialog, tag: bytes, command: str) -> dict[str, Value]:
-    """A command to an engine about what one side hears."""
+    """Build a media playback command for one party of a call."""
     name = name_at_engine(dialog, session_of(dialog).number)
     return {"command": command, "call-id": name, "from-tag": tag}
 
 
 def played(media: Anchoring, engine: str, answer: Answer | None) -> None:
-    """An engine has answered: of one that could not play the log has one line, and the reason."""
+    """Log a playback failure with its reason, once per media relay."""
     if answer is not None and answer.get(b"result") == b"error" and engine not in media.silent:
         media.silent.add(engine)
         reason = answer.get(b"error-reason")

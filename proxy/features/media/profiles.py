@@ -1,4 +1,4 @@
-"""What a side of a call speaks, and what an engine has to be told so that it can."""
+"""Media profiles (RTP, SRTP, WebRTC) and codec options as rtpengine command flags."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from proxy.sip.sdp import parse_description
 BROWSERS: Final = frozenset({WS, WSS})
 WEBRTC: Final = "webrtc"
 KEYS_PRESSED: Final = "telephone-event"
-# Keys end in the "=" of base64: some phones take no others, and all have to (RFC 4568 §6.1).
+# Pad SDES keys with base64 "=": some phones need it, and all must accept it (RFC 4568 §6.1).
 KEYS: Final[Value] = ["pad"]
 PROFILES: Final[dict[str, dict[str, Value]]] = {
     "rtp": {"transport-protocol": "RTP/AVP", "ICE": "remove", "rtcp-mux": ["demux"]},
@@ -22,7 +22,7 @@ PROFILES: Final[dict[str, dict[str, Value]]] = {
         "DTLS": "off",
         "SDES": KEYS,
     },
-    # rtpengine 10.5 does not know the flag WebRTC that stands for these
+    # rtpengine 10.5 lacks the WebRTC shorthand flag for these options
     WEBRTC: {
         "transport-protocol": "UDP/TLS/RTP/SAVPF",
         "ICE": "force",
@@ -30,24 +30,24 @@ PROFILES: Final[dict[str, dict[str, Value]]] = {
         "SDES": ["off"],
     },
 }
-# Who has been there before may talk on for a moment; rtpengine 10.5 takes the word in a list alone.
+# A replaced party may keep sending RTP briefly. rtpengine 10.5 accepts the value only as a list.
 EXACT: Final[dict[str, Value]] = {"endpoint-learning": ["off"]}
-AS_IT_COMES: Final[dict[str, Value]] = {  # plain or not, as the other side has it
+AS_IT_COMES: Final[dict[str, Value]] = {  # keeps the sender's RTP or SRTP
     "ICE": "remove",
     "SDES": KEYS,
 }
 
 
 def for_callee(codecs: str) -> dict[str, Value]:
-    """What the engine is told so that the callee is offered these alone, and keys as they are."""
+    """Return relay options that offer the callee only `codecs`, plus unchanged DTMF events."""
     wanted: Value = {"mask": ["all"], "except": [KEYS_PRESSED], "transcode": codecs.split()}
     return {"codec": wanted}
 
 
 def for_caller(codecs: str, said: bytes) -> dict[str, Value]:
-    """What it is told of an offer of the callee, whose codecs the caller may not know.
+    """Return relay options for an offer from the callee, whose codecs the caller may lack.
 
-    Then the first one is added that the caller has named in what it `said`.
+    If it lacks them all, the first codec of the caller's SDP `said` is added by transcoding.
     """
     known = [name for name in parse_description(said).codecs if name != KEYS_PRESSED.upper()]
     is_understood = not known or any(name.upper() in known for name in codecs.split())
@@ -55,9 +55,9 @@ def for_caller(codecs: str, said: bytes) -> dict[str, Value]:
 
 
 def wishes(profile: str, transport: int, text: bytes) -> dict[str, Value]:
-    """How the receiver of a description wants it; without a profile, as its transport says.
+    """Return the relay options for an SDP's receiver, by its profile or else its transport.
 
-    Only browsers speak SIP by WebSocket, and only they want all that WebRTC needs.
+    Only browsers use SIP over WebSocket, and only they need the WebRTC options.
     """
     if not profile and transport in BROWSERS:
         profile = WEBRTC

@@ -1,4 +1,4 @@
-"""How much each side of a call has sent, and how well it came: by its engine, and by telephones."""
+"""Call quality statistics per party (packets, loss, jitter), from media relay and phones."""
 
 from __future__ import annotations
 
@@ -14,10 +14,10 @@ Found = dict[str, Any]
 
 
 def quality_of(answer: Answer, caller: bytes) -> Found:
-    """Packets, loss in per cent and jitter in ms of caller and callee, if that can be read.
+    """Extract packets, loss (%) and jitter (ms) of caller and callee from a relay response.
 
-    Of several callees that with the most packets was the one. Loss and jitter are what the other
-    side has reported (RTCP), if it has.
+    Of several callees, the one with the most packets counts. Loss and jitter come from the other
+    party's RTCP reports, if any. The result is empty if the response is malformed.
     """
     try:
         return heard_of(answer.get(b"tags") or {}, answer.get(b"SSRC") or {}, caller)
@@ -26,7 +26,7 @@ def quality_of(answer: Answer, caller: bytes) -> Found:
 
 
 def heard_of(tags: Any, reports: Any, caller: bytes) -> Found:
-    """The same from the two parts of the answer that have it."""
+    """Build the per-party statistics from the `tags` and `SSRC` parts of a relay response."""
     found: Found = {}
     for tag, party in tags.items():
         side = "caller" if tag == caller else "callee"
@@ -42,7 +42,7 @@ def heard_of(tags: Any, reports: Any, caller: bytes) -> Found:
 
 
 def streams_of(party: Any) -> Iterator[Any]:
-    """The RTP streams of one side."""
+    """Yield the RTP streams of one party in a relay response."""
     for media in party.get(b"medias", ()):
         for stream in media.get(b"streams", ()):
             if b"RTP" in stream.get(b"flags", ()):
@@ -50,7 +50,7 @@ def streams_of(party: Any) -> Iterator[Any]:
 
 
 def reported(report: Any) -> Found:
-    """What receivers have said of a stream, on the average."""
+    """Return a stream's average loss and jitter from its RTCP reports."""
     average = report.get(b"average MOS", {})
     found: Found = {}
     for name, said in (("lost_percent", b"packet loss"), ("jitter_ms", b"jitter")):
@@ -60,7 +60,7 @@ def reported(report: Any) -> Found:
 
 
 def in_all(heard: bytes, found: Found) -> Found:
-    """What an engine has found, with the packets that others had before it."""
+    """Return a relay's statistics with the packet counts stored from earlier relays added."""
     known = found_in(heard)
     return {
         side: {**said, "packets": said["packets"] + known.get(side, {}).get("packets", 0)}
@@ -69,15 +69,15 @@ def in_all(heard: bytes, found: Found) -> Found:
 
 
 def found_in(heard: bytes) -> Found:
-    """What a call's record says of its sound."""
-    with suppress(orjson.JSONDecodeError):  # another node may have said anything
+    """Decode the call quality statistics stored in a dialog record."""
+    with suppress(orjson.JSONDecodeError):  # a cluster peer may have sent invalid data
         found: Found = orjson.loads(heard or b"{}")
         return found
     return {}
 
 
 def with_found(heard: bytes, found: Found) -> bytes:
-    """The same as text, with what has been found out since."""
+    """Merge new statistics into the stored JSON and return the result."""
     known = found_in(heard)
     for name, said in found.items():
         known[name] = known.get(name, {}) | said if isinstance(said, dict) else said

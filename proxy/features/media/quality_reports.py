@@ -1,7 +1,7 @@
-"""What telephones say of the sound of a call: `request.take_report()` (RFC 6035).
+"""Voice quality reports from phones (RFC 6035): `request.take_report()`.
 
-They send it when the call has ended, as PUBLISH for `vq-rtcpxr`. The report of one side tells how
-the other was heard. It names the call by both tags, which nobody else knows.
+A phone sends its report after the call, as a PUBLISH for `vq-rtcpxr`. It describes the audio
+received from the other party, and identifies the call by both tags, which only the parties know.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ NAMES: Final = {b"NLR": "lost_percent", b"IAJ": "jitter_ms", b"MOSLQ": "mos"}
 
 
 def take_report(request: ProxyRequest) -> bool:
-    """Answer such a PUBLISH, and let the call's record have it; False: it is something else."""
+    """Store a `vq-rtcpxr` PUBLISH in the call's record and reply 200; False for other requests."""
     message = request.message
     if request.method != "PUBLISH" or event_of(message) != b"vq-rtcpxr":
         return False
@@ -44,13 +44,13 @@ def take_report(request: ProxyRequest) -> bool:
 
 
 def note(tracker: Tracker, signer: Signer, message: Message) -> None:
-    """Put a report into the record of its call, if that is not written yet."""
+    """Add a quality report to its call's dialog record, unless the CDR is already written."""
     named, found = CALL.search(message.body), figures_of(message.body)
     if named is None or not found:
         return
     call_id = call_id_meant(signer, named[1])
     one, other = (tag_meant(signer, tag) for tag in named.groups()[1:])
-    for caller, callee in ((other, one), (one, other)):  # some name their own first
+    for caller, callee in ((other, one), (one, other)):  # some phones swap the tags
         dialog = tracker.open(key_of(call_id, caller))
         if dialog is not None and find_leg(dialog.payload, callee) >= 0:
             dialog.change(partial(hear, reporter=user_in(message.from_uri), found=found))
@@ -58,16 +58,16 @@ def note(tracker: Tracker, signer: Signer, message: Message) -> None:
 
 
 def figures_of(report: bytes) -> Found:
-    """How the sender of a report has heard the other side."""
+    """Extract loss, jitter and MOS from the LocalMetrics section of a report."""
     received = report.partition(b"LocalMetrics")[2].partition(b"RemoteMetrics")[0]
     found: Found = {NAMES[name]: float(value) for name, value in FIGURE.findall(received)}
-    if not 1 <= found.get("mos", 1) <= 5:  # it has none
+    if not 1 <= found.get("mos", 1) <= 5:  # MOS is unavailable
         del found["mos"]
     return found
 
 
 def hear(record: DialogRecord, reporter: bytes, found: Found) -> bool:
-    """Note how the side was heard that has not sent the report."""
+    """Store a report's metrics under the other party, whose audio they describe."""
     if record.flags & SEALED:
         return False
     heard = "callee" if user_in(record.from_uri) == reporter else "caller"
@@ -76,5 +76,5 @@ def hear(record: DialogRecord, reporter: bytes, found: Found) -> bool:
 
 
 def user_in(uri: bytes) -> bytes:
-    """The user of a URI, which may be cut off behind it."""
+    """Return the user part of a URI, which may be truncated after it."""
     return uri.partition(b":")[2].partition(b"@")[0]

@@ -1,8 +1,8 @@
-"""The media engines that a worker speaks to: asked by datagrams of rtpengine's ng protocol.
+"""Non-blocking client for media relays, using rtpengine's ng protocol over UDP.
 
-Nobody waits: a question is sent again until its answer comes, and given up when that takes too
-long. Only silence makes an engine down, whatever it answers; it is then asked each second whether
-it is back. An engine is a gateway of a kind: choice, weight and state are those of gateways.
+A command is retransmitted until its response arrives or it times out. Only a timeout marks a relay
+as down, never an error response; it is then pinged every second. Relays reuse the gateway code for
+selection, weights and health state.
 """
 
 from __future__ import annotations
@@ -23,17 +23,18 @@ from proxy.transaction.timers import Timed
 if TYPE_CHECKING:
     from proxy.core.context import WorkerContext
 
-PATIENCE: Final = (0.1, 0.2, 0.4)  # seconds until it is asked again; the last: until it is given up
+# seconds before each retransmission; the last one is the final timeout
+PATIENCE: Final = (0.1, 0.2, 0.4)
 PAID_AT_ONCE: Final = 200
 FAILED: Final = {b"result": b"error", b"error-reason": b"unreadable"}
 
 Answer = dict[bytes, Any]
-Done = Callable[[Answer | None], None]  # None: the engine says nothing
-Send = Callable[[str, bytes], None]  # to an engine, by its name
+Done = Callable[[Answer | None], None]  # called with None on timeout
+Send = Callable[[str, bytes], None]  # sends a datagram to a relay, by name
 
 
 class EngineQuestion(Timed):
-    """One question on its way."""
+    """A pending ng command to a media relay."""
 
     def __init__(
         self, engines: MediaEngines, engine: str, cookie: bytes, datagram: bytes, done: Done
@@ -47,13 +48,13 @@ class EngineQuestion(Timed):
         self.may_fail = False
 
     def send(self, now: float) -> None:
-        """Ask, once more perhaps."""
+        """Send or retransmit the command and start its timer."""
         self.engines.send(self.engine, self.datagram)
         self.engines.worker.layer.timers.start(now, PATIENCE[self.sent], self, 0)
         self.sent += 1
 
     def fire(self, timer: int, now: float) -> None:
-        """No answer yet, unless there is."""
+        """Retransmit the command or time it out, unless it has been completed."""
         if self.cookie not in self.engines.open:
             return
         if self.sent < len(PATIENCE):
@@ -63,7 +64,7 @@ class EngineQuestion(Timed):
 
 
 class MediaEngines:
-    """The engines of one worker; `name` is one that no other client of them ever has."""
+    """One worker's client for all media relays; `name` must be unique among their clients."""
 
     def __init__(self, worker: WorkerContext, table: GatewayTable, send: Send, name: str) -> None:
         self.worker = worker
@@ -79,7 +80,7 @@ class MediaEngines:
     def use(
         self, sets: Mapping[int, list[Gateway]], unused: Collection[tuple[int, str]] = ()
     ) -> None:
-        """Bring new calls to these from now on; `unused` says in which set who gets none."""
+        """Set the relays for new calls; `unused` lists the (set, name) pairs that get none."""
         self.members = {each.name: each for members in sets.values() for each in members}
         self.sets = {}
         for number, members in sets.items():
@@ -87,7 +88,7 @@ class MediaEngines:
             self.sets[number] = GatewaySet(used, WEIGHT)
 
     def choice(self, key: bytes, number: int = 0) -> Selection:
-        """The order in which a call may try the engines of a set: alike on all nodes."""
+        """Return the order in which a call tries a set's relays; it is the same on all nodes."""
         wall_ms = self.worker.wall_ms
         engines = self.sets.get(number) or GatewaySet([], WEIGHT)
         return Selection(engines, self.table, lambda: 0.0, lambda _: 0, wall_ms, key)
@@ -95,9 +96,10 @@ class MediaEngines:
     def ask(
         self, engine: str, command: Mapping[str, Value], done: Done, may_fail: bool = False
     ) -> None:
-        """Ask an engine; `done` gets its answer, once: None at once when too many are open.
+        """Send an ng command to a relay; `done` is called once with the response.
 
-        The log has each refusal, unless it `may_fail`.
+        It gets None on timeout, or at once if too many commands are pending. Error responses are
+        logged unless `may_fail` is set.
         """
         if len(self.open) >= MEDIA_QUESTIONS:
             self.worker.counters.add(MEDIA_QUESTIONS_REFUSED, 1)
@@ -111,7 +113,7 @@ class MediaEngines:
         question.send(self.worker.now)
 
     def received(self, datagram: bytes) -> None:
-        """An answer; one that comes twice, or too late, is not missed."""
+        """Handle a relay's response; duplicate and late responses are ignored."""
         cookie, _, body = datagram.partition(b" ")
         question = self.open.pop(cookie, None)
         if question is None:
@@ -125,14 +127,14 @@ class MediaEngines:
         question.done(answer)
 
     def give_up(self, question: EngineQuestion) -> None:
-        """An engine has not answered in time."""
+        """Fail a command that has timed out, and mark its relay as down."""
         del self.open[question.cookie]
         self.worker.counters.add(MEDIA_SILENCES, 1)
         self.note(question.engine, True)
         question.done(None)
 
     def note(self, engine: str, down: bool) -> None:
-        """Tell all workers whether an engine answers."""
+        """Publish a relay's up or down state to all workers, and log a change."""
         member = self.members.get(engine)
         if member is None or self.table.get(member.row, DOWN) == down:
             return
@@ -141,21 +143,22 @@ class MediaEngines:
             self.worker.log.warning(event, engine=engine)
 
     def is_down(self, engine: str) -> bool:
-        """Whether an engine has fallen silent."""
+        """Return True if a media relay is marked as down."""
         member = self.members.get(engine)
         return member is not None and self.table.get(member.row, DOWN) != 0
 
     def release(self, engine: str, call: bytes, done: Done, tag: bytes = b"") -> None:
-        """Have an engine let go of a call; by the tag of one side it says how it was."""
+        """Delete a call's session on a relay; with a party's `tag`, statistics are returned."""
         command: dict[str, Value] = {"command": "delete", "call-id": call}
         if tag:
             command["from-tag"] = tag
         self.ask(engine, command, done)
 
     def tick(self) -> None:
-        """Once a second: ask the silent ones whether they are back.
+        """Ping the relays that are down and send deferred deletes; runs every second.
 
-        Whoever is has found offers that were made while it slept, of calls that others have now.
+        A recovered relay may have processed old offers of calls that have since moved to other
+        relays.
         """
         for name in self.members:
             if self.is_down(name):
@@ -169,7 +172,7 @@ class MediaEngines:
 
 
 def read_answer(body: bytes) -> Answer:
-    """What an engine says; who says nothing that makes sense refuses."""
+    """Decode a relay's response; a malformed one is returned as an error response."""
     try:
         answer = decoded(body)
     except ValueError:
@@ -182,4 +185,4 @@ def read_answer(body: bytes) -> Answer:
 
 
 def ignore(answer: Answer | None) -> None:
-    """What was learnt is that there is one."""
+    """Discard a relay's response."""

@@ -1,7 +1,7 @@
-"""What an engine has been told of one call: which side has said what, and what became of it.
+"""The SDP offer/answer state of one call at its media relay.
 
-It stands in the call's record, so any worker and any node goes on with it. Whether a description is
-an offer or an answer (RFC 3264) follows from who spoke last: a message alone does not say it.
+It is stored in the dialog record, so any worker or node can continue the call. Whether an SDP is an
+offer or an answer (RFC 3264) depends on the previous exchange, not on the message alone.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ WHERE: Final = re.compile(rb"(?m)^c=IN (IP4|IP6) (?!0\.0\.0\.0|::\s)")
 
 @dataclass(slots=True)
 class Side:
-    """One party of the call: its description as it came, and as the engine made it."""
+    """One party's SDP, as received and as rewritten by the media relay."""
 
     received: bytes = b""
     sent: bytes = b""
@@ -36,26 +36,26 @@ class Side:
 
 @dataclass(slots=True)
 class MediaSession:
-    """The media of one call; sides go by their tags."""
+    """The media relay session of one call; parties are identified by their tags."""
 
     engine: str = ""
-    number: str = ""  # by which that knows this call, if it has moved there
-    former: str = ""  # engine and number where it was until the last offer, which may be refused
-    group: str = ""  # the number of the set that it is one of, if that is not 0
-    caller: str = ""  # the profiles of both sides, if the policy has named them
+    number: str = ""  # suffix of the call's ID at the relay, if the session has moved
+    former: str = ""  # previous relay and number, kept while the last offer may still be rejected
+    group: str = ""  # number of the relay set, unless it is 0
+    caller: str = ""  # media profiles of both parties, if set by the policy
     callee: str = ""
-    networks: str = ""  # the engine's names for those of caller and callee, with a space between
-    codecs: str = ""  # the only ones that the callee is offered, with a space between
-    records: str = ""  # "yes": the engine is to write down what is said
-    recording: str = ""  # the files with it, with a space between
-    offerer: bytes = b""  # who made the last offer
-    answerer: bytes = b""  # who has answered it; b"": nobody yet
-    before: bytes = b""  # what the offerer had said before, should the offer be refused
-    branches: bytes = b""  # of the INVITE, those with an offer of their own
+    networks: str = ""  # the relay's interface names for caller and callee, space-separated
+    codecs: str = ""  # the only codecs offered to the callee, space-separated
+    records: str = ""  # "yes": the relay records the call
+    recording: str = ""  # the recording files, space-separated
+    offerer: bytes = b""  # tag of the party that made the last offer
+    answerer: bytes = b""  # tag of the party that answered it; b"": no answer yet
+    before: bytes = b""  # the offerer's previous SDP, for rollback
+    branches: bytes = b""  # Via branches of the INVITE that have their own offer
     sides: dict[bytes, Side] = field(default_factory=dict)
 
     def encode(self) -> bytes:
-        """It as the call's record keeps it; the texts repeat each other, so they are compressed."""
+        """Encode the session for the dialog record, compressed because the SDPs are similar."""
         found: Pairs = [(name.encode(), getattr(self, name).encode()) for name in TEXTS]
         found += [(name.encode(), getattr(self, name)) for name in TAGS]
         for tag, side in self.sides.items():
@@ -68,7 +68,7 @@ class MediaSession:
 
     @classmethod
     def decode(cls, data: bytes) -> MediaSession:
-        """The reverse; of what cannot be read nothing is known."""
+        """Decode a stored session; unreadable data gives an empty session."""
         made, side = cls(), Side()
         try:
             found = pairs(zlib.decompressobj().decompress(data, MEDIA_BYTES)) if data else []
@@ -88,41 +88,43 @@ class MediaSession:
 
     @property
     def engines(self) -> int:
-        """The number of the set whose engines may carry it."""
+        """The number of the relay set that this call may use."""
         return int(self.group) if self.group.isdecimal() else 0
 
     def has(self, *tags: bytes) -> bool:
-        """Whether each of these has said what it can."""
+        """Return True if an SDP is stored for each of the tags."""
         return all(tag in self.sides for tag in tags)
 
     def family_of(self, tag: bytes, receiver: Address | None) -> str:
-        """IP4 or IP6, where a side wants media: as it says, else as it is spoken to."""
+        """Return "IP4" or "IP6" for a party's media, from its SDP or else its signalling
+        address.
+        """
         found = WHERE.search(self.sides[tag].received) if tag in self.sides else None
         if found:
             return found[1].decode()
         return "" if receiver is None else "IP6" if receiver.is_v6 else "IP4"
 
     def would_lose_keys(self, message: Message, text: bytes) -> bool:
-        """Whether an engine forgets how to encrypt for who gets this offer of a fax.
+        """Return True if this T.38 offer would make the relay drop the receiver's SRTP keys.
 
-        If it is refused, the old keys hold on for that phone.
+        The phone keeps using those keys if the offer is rejected.
         """
         by, to = parties(message)
         encrypts = b"RTP/SAVP" in self.sides[to].received
         return encrypts and FAX in text and FAX not in self.sides[by].received
 
     def move(self, engine: str, number: int) -> None:
-        """Have an offer tried elsewhere: what there is goes on until somebody answers."""
+        """Switch to a new relay session for an offer; the old one runs until it is answered."""
         self.former = self.former or f"{self.engine} {self.number}"
         self.engine, self.number = engine, str(number)
 
     def return_home(self) -> None:
-        """Nothing has come of the offer."""
+        """Switch back to the previous relay session after an offer has failed."""
         self.engine, _, self.number = self.former.partition(" ")
         self.former = ""
 
     def answers(self, message: Message) -> bool:
-        """Whether the description in a message answers the other side's offer."""
+        """Return True if a message's SDP is the answer to the other party's offer."""
         by, to = parties(message)
         if self.offerer != to or not to:
             return False
@@ -131,7 +133,7 @@ class MediaSession:
         return not message.is_request or message.method == "ACK"
 
     def known(self, message: Message, text: bytes) -> bytes:
-        """What an answer became that the engine has seen; empty: it has not."""
+        """Return the rewritten form of an answer that the relay has already seen, else empty."""
         by, _ = parties(message)
         side = self.sides.get(by)
         if side is None or self.answerer != by or side.received != text:
@@ -139,16 +141,16 @@ class MediaSession:
         return side.sent if self.answers(message) else b""
 
     def note(self, message: Message, received: bytes, sent: bytes) -> None:
-        """The engine has made `sent` of what a message says."""
+        """Update the offer/answer state with an SDP as `received` and as rewritten (`sent`)."""
         by, to = parties(message)
         if self.answers(message):
             self.answerer = by
             self.before = b""
-            if message.status >= 200:  # who else has rung is out of it
+            if message.status >= 200:  # drop the other early dialogs
                 self.sides = {tag: self.sides[tag] for tag in (by, to) if tag in self.sides}
         else:
             crosses = self.offerer == to and self.before != b"" and self.has(by, to)
-            if crosses:  # an offer that is open: both will be refused (RFC 3261 §14.2)
+            if crosses:  # glare: both offers will be rejected (RFC 3261 §14.2)
                 self.sides[to].received = self.before
             if crosses or (self.answerer and by in self.sides):
                 self.before = self.sides[by].received
@@ -158,7 +160,7 @@ class MediaSession:
 
 
 def parties(message: Message) -> tuple[bytes, bytes]:
-    """The tags of who says it, and to whom."""
+    """Return the tags of a message's sender and receiver."""
     if message.is_request:
         return message.from_tag, message.to_tag
     return message.to_tag, message.from_tag

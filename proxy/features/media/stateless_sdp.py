@@ -1,4 +1,4 @@
-"""Descriptions in what belongs to no transaction: ACKs, and answers after a worker's death."""
+"""Media relay handling for stateless messages: ACKs, and responses after a worker crash."""
 
 from __future__ import annotations
 
@@ -23,7 +23,10 @@ def awaits_engine(
     go_on: Callable[[Message], None],
     receiver: Address | None = None,
 ) -> bool:
-    """Whether a message goes on when an engine has seen it; False: as it is, and at once."""
+    """Pass a stateless message through the media relay, then call `go_on` with it.
+
+    Return False if no relay is involved and the message can be forwarded at once.
+    """
     media = worker.features.get(Anchoring)
     if media is None or message.method not in DESCRIBING:
         return False
@@ -38,7 +41,7 @@ def awaits_engine(
 
 
 def media_of(worker: WorkerContext, dialog: Dialog) -> Anchoring | None:
-    """What the descriptions of a call pass; in joined calls that is more than one engine."""
+    """Return the object that rewrites a call's SDP; for bridged calls it covers both relays."""
     calls = worker.features.get(CallTracker)
     if calls is None or dialog.leg < 0 or not get_u32(dialog.payload, AT_FLAGS) & JOINT:
         return worker.features.get(Anchoring)
@@ -47,12 +50,12 @@ def media_of(worker: WorkerContext, dialog: Dialog) -> Anchoring | None:
 
 
 def passed(came: Message, go_on: Callable[[Message], None], seen: Message | None) -> None:
-    """The engine has seen it, or there is none: then the sides have to find each other."""
+    """Call `go_on` with the rewritten message, or with the original if the relay failed."""
     go_on(seen or came)
 
 
 def dialog_of(worker: WorkerContext, message: Message) -> Dialog | None:
-    """The call that a message belongs to, or is to set up."""
+    """Return the dialog that a message belongs to or creates, or None."""
     tracker = worker.dialogs
     if tracker is None:
         return None

@@ -1,11 +1,11 @@
-"""In front of another registrar: our Path says where a phone is reached (RFC 3327, RFC 5626 §5.1).
+"""Path support for an edge proxy in front of another registrar (RFC 3327, RFC 5626 §5.1).
 
-The registrar keeps it with the contact, and sends all requests for the phone along it. So any node
-of ours brings them to the phone's own connection, or through its NAT, without a table:
+The registrar stores our Path with the contact and routes all requests for the phone along it. Any
+of our nodes can thus reach the phone's connection or NAT mapping without a table:
 
     Path: <sip:192.0.2.100:5060;lr;phone=203.0.113.8:40001~transport+tls~flow+1f~0123456789abcdef>
 
-The place is signed for the phone's Contact, which comes back as Request-URI.
+The flow token is signed together with the phone's Contact, which comes back as the Request-URI.
 """
 
 from __future__ import annotations
@@ -26,14 +26,15 @@ from proxy.sip.header_ids import CONTACT, SUPPORTED
 from proxy.sip.headers import parse_contacts
 
 PHONE: Final = b";phone="
-SIGNED_FOR: Final = b"path"  # in the place of a Call-ID: it outlives the registration's
+# signed instead of a Call-ID, because the token outlives the REGISTER's
+SIGNED_FOR: Final = b"path"
 
 
 def add_path(relay: Relay) -> None:
-    """Have the registrar send this phone's requests by way of us.
+    """Add a Path with flow tokens, so that the registrar routes the phone's requests via us.
 
-    Registrars refuse a Path if the phone does not say that it knows the extension, and some phones
-    refuse one in the answer (`hides_path`).
+    Registrars reject Path without `Supported: path`, so that is added if missing. Some phones then
+    reject Path in the response (`hides_path`).
     """
     message = relay.message
     signer, reach = relay.worker.signer, relay.source.reach
@@ -41,7 +42,7 @@ def add_path(relay: Relay) -> None:
         if contact.uri:
             token = flow_token(signer, PHONE, SIGNED_FOR, contact.uri, reach)
             relay.path += b"" if token in relay.path else token
-    relay.path = relay.path or b";ob"  # who unregisters is called no more
+    relay.path = relay.path or b";ob"  # an unregistration needs no token
     if b"path" not in [option.lower() for option in message.values(SUPPORTED)]:
         relay.hides_path = True
         relay.amended().add(b"Supported", b"path")

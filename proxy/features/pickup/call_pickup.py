@@ -1,12 +1,12 @@
-"""A call that rings at a colleague, taken by somebody else: what `request.pick_up()` does.
+"""Directed call pickup: the implementation of `request.pick_up()`.
 
-Only who has made a call can replace it while it rings (RFC 3891 §3). Where the caller is one of our
-telephones, the INVITE of whoever takes the call goes there, with Replaces: that telephone cancels
-what rings, and talks to the new one.
+An early dialog can be replaced only at the UA that initiated it (RFC 3891 §3). If the caller is a
+registered phone, the pickup INVITE is sent to it with Replaces; that phone cancels its call and
+accepts the new one.
 
-A carrier would refuse that, and who is being transferred has not made the call that rings. Then it
-is the telephone which takes it that has to know Replaces: it hears its own call ring, and gets the
-caller's INVITE in place of it.
+A carrier would reject that, and a transferee did not initiate the ringing call. In those cases the
+phone that picks up must support Replaces: its own call gets a 180, and it then receives the
+caller's INVITE, which replaces that call.
 """
 
 from __future__ import annotations
@@ -40,14 +40,14 @@ from proxy.subscriptions.user_calls import UserCalls, place_of
 if TYPE_CHECKING:
     from proxy.core.proxy_request import ProxyRequest
 
-RECORDS: Final = 5_000  # looked at before others have their turn
+RECORDS: Final = 5_000  # dialog records scanned before yielding to the event loop
 BREATH_S: Final = 0.1
-TAKEN_S: Final = 5.0  # by then a telephone has given up its own call, or does not know Replaces
+TAKEN_S: Final = 5.0  # a phone that supports Replaces has cancelled its own call by then
 REPLACING: Final = b"Replaces: %b;to-tag=%b;from-tag=%b;early-only\r\nRequire: replaces\r\n"
 
 
 async def pick_up(request: ProxyRequest, user: bytes, strangers: bool) -> bool:
-    """Let who has sent an INVITE talk to who calls `user`; False: nothing rings there."""
+    """Connect an INVITE's sender to the call ringing at `user`; False if none is ringing."""
     worker = request.worker
     if worker.dialogs is None:
         return False
@@ -71,13 +71,13 @@ async def pick_up(request: ProxyRequest, user: bytes, strangers: bool) -> bool:
     if hidden is not None:
         name = call_shown(worker.signer, hidden, False, name)
     request.add_header(b"Replaces", name)
-    request.add_header(b"Require", b"replaces")  # a telephone without it would ring
+    request.add_header(b"Require", b"replaces")  # a phone without Replaces support would just ring
     request.relay([phone])
     return True
 
 
 def is_refused(request: ProxyRequest, taker: User | None, strangers: bool) -> bool:
-    """Whether somebody may take no call here, and has got his answer."""
+    """Return True, after rejecting the request, if its sender may not pick up calls."""
     if needs_authentication(request) and taker is None:
         return True
     if strangers or may_take(request, taker):
@@ -87,7 +87,7 @@ def is_refused(request: ProxyRequest, taker: User | None, strangers: bool) -> bo
 
 
 def may_take(request: ProxyRequest, taker: User | None) -> bool:
-    """Whether who picks up is a user of the domain that is called, also if he withholds that."""
+    """Return True if the user picking up belongs to the called domain, even if anonymous."""
     if taker is None or request.is_from_colleague:
         return request.is_from_colleague
     domains = request.worker.registrar.rules.domains
@@ -96,7 +96,7 @@ def may_take(request: ProxyRequest, taker: User | None) -> bool:
 
 
 async def read_ringing(request: ProxyRequest, calls: UserCalls, table: Table) -> None:
-    """Find the calls that ring, a part of the table at a time."""
+    """Load all early dialogs into `calls`, scanning the table in chunks."""
     cursor = 0
     while True:
         records, cursor = table.scan(cursor, RECORDS)
@@ -109,13 +109,13 @@ async def read_ringing(request: ProxyRequest, calls: UserCalls, table: Table) ->
 
 
 def phone_at(worker: WorkerContext, user: bytes, contact: bytes) -> Target | None:
-    """The registered telephone of a user that has this Contact."""
+    """Return the user's registered binding that has this Contact, or None."""
     phones = worker.registrar.phones_of(parse_uri(user), "", worker.wall)
     return next((phone for phone in phones if place_of(phone.uri) == place_of(contact)), None)
 
 
 async def take_from_outside(request: ProxyRequest, call: DialogRecord, user: bytes) -> None:
-    """Have the caller's INVITE ring this user's telephone as well, in place of its own call."""
+    """Pick up an external call: fork its INVITE to the pickup phone, with Replaces."""
     message, worker = request.message, request.worker
     if not request.hold():
         return
@@ -129,8 +129,8 @@ async def take_from_outside(request: ProxyRequest, call: DialogRecord, user: byt
     reached = caller_reached_at(message, request.source)
     if not reached and is_trusted(worker, request.source):  # a PBX may be called at its address
         reached = request.source.reach if host_in(contact) == request.source.host else b""
-    await request.pause(BREATH_S)  # the telephone has to know its own call before it replaces that
-    # The worker that has the call is found by its Call-ID (R3), as it would be for a datagram.
+    await request.pause(BREATH_S)  # the phone must have its early dialog before it is replaced
+    # The message is routed to the call's worker by Call-ID, like a datagram (R3).
     socket = worker.identity.listeners[request.listener].reach
     told = [socket, b"Call-ID: " + call.call_id, b"", call.key, user or message.from_uri]
     told += [contact, reached, replacing]
@@ -138,11 +138,11 @@ async def take_from_outside(request: ProxyRequest, call: DialogRecord, user: byt
     if worker.hand_over is None or not worker.hand_over(INTERNAL_LISTENER, b"", data):
         ring_too(worker, data[1:])
     await request.pause(TAKEN_S)
-    request.reply(480)  # nothing, if the telephone has given up its call
+    request.reply(480)  # no effect if the phone has cancelled its call
 
 
 def ring_too(worker: WorkerContext, data: bytes) -> None:
-    """Ring another telephone, which takes a call that is being set up here."""
+    """Add a branch for the pickup phone to a ringing INVITE of this worker."""
     socket, _, _, key, user, contact, reached, replacing = data.split(b"\r\n", 7)
     target = phone_at(worker, user, contact)
     if target is None:

@@ -1,7 +1,7 @@
-"""What makes a telephone answer by itself, as intercoms want it: no stranger may listen to a room.
+"""Removal of auto-answer (intercom) headers, which would let a caller eavesdrop on a room.
 
-Makers have many words for it in Alert-Info and Call-Info (`info=alert-autoanswer`, `Ring Answer`,
-`answer-after=0`, `intercom=true`); the others are headers of their own (RFC 5373).
+Vendors use many values in Alert-Info and Call-Info (`info=alert-autoanswer`, `Ring Answer`,
+`answer-after=0`, `intercom=true`). There are also dedicated headers (RFC 5373).
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ ANSWERS = re.compile(rb"answer|intercom", re.IGNORECASE)
 
 
 def remove_auto_answer(changes: HeaderChanges) -> int:
-    """Take it out of a request, and leave pictures and ring tones; how many lines had it."""
+    """Remove auto-answer hints, keeping icons and ring tones; return the lines changed."""
     removed = sum(changes.remove(name) for name in MODES)
     edits = dict(changes.edits)
     for name in HINTS:

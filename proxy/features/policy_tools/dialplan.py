@@ -1,7 +1,7 @@
-"""Numbers by rules of the table `dialplan`, as OpenSIPS' dp_translate makes them.
+"""Number translation by the `dialplan` table, like OpenSIPS' `dp_translate`.
 
-Of the rules of a plan that match, the one with the lowest `pr` holds, then the row that came first.
-Expressions are those of Python, which lacks some of PCRE's; POSIX' classes become Python's.
+Among a plan's matching rules, the lowest `pr` wins, then the earliest row. Regular expressions use
+Python syntax, which lacks some PCRE features; POSIX character classes are converted.
 """
 
 from __future__ import annotations
@@ -20,10 +20,10 @@ COLUMNS: Final = (
     *("disabled", "attrs"),
 )
 ROWS_AT_ONCE: Final = 200  # some milliseconds
-TOLD: Final = 20  # rows that are named one by one
+TOLD: Final = 20  # at most this many invalid rows are reported individually
 _GROUP: Final = re.compile(r"\\([0-9])")
 _CLASS: Final = re.compile(r"\[:(\^?[a-z]+):\]")
-CLASSES: Final = {  # within [ ]; Python takes them for single letters
+CLASSES: Final = {  # POSIX classes inside [ ], which Python would read as literal characters
     "digit": "0-9",
     "alpha": "a-zA-Z",
     "alnum": "a-zA-Z0-9",
@@ -43,25 +43,25 @@ Row = Sequence[bytes | None]
 
 
 class Translation(NamedTuple):
-    """What has become of a number."""
+    """The result of a dialplan translation: the new number and the rule's attributes."""
 
     number: bytes
     attrs: bytes
 
 
 class Rule(NamedTuple):
-    """One row; of two the lower one holds, by its rank."""
+    """One `dialplan` row; of two matching rules, the one with the lower `rank` wins."""
 
     rank: tuple[int, int]
     match: str
-    pattern: re.Pattern[str] | None  # None: the number is `match`
+    pattern: re.Pattern[str] | None  # None: the number must equal `match`
     has_case: bool
     subst: re.Pattern[str] | None
     replacement: str
     attrs: str
 
     def applied(self, number: str) -> Translation | None:
-        """The new number; None when the rule cannot take it apart."""
+        """Return the translated number, or None if `subst` does not match it."""
         made = self.replacement or number
         if self.subst is not None and self.replacement:
             found = self.subst.search(number)
@@ -72,15 +72,15 @@ class Rule(NamedTuple):
 
 
 class Plan:
-    """The rules under one `dpid`."""
+    """The dialplan rules of one `dpid`."""
 
     def __init__(self) -> None:
-        self.equal: dict[str, Rule] = {}  # by what a number has to be
-        self.alike: dict[str, Rule] = {}  # the same in small letters
+        self.equal: dict[str, Rule] = {}  # exact-match rules, by number
+        self.alike: dict[str, Rule] = {}  # case-insensitive exact-match rules, by lower-case number
         self.patterns: list[Rule] = []
 
     def add(self, rule: Rule) -> None:
-        """One more."""
+        """Add a rule; of equal exact-match rules, only the best ranked is kept."""
         if rule.pattern is not None:
             self.patterns.append(rule)
             return
@@ -90,7 +90,7 @@ class Plan:
         rules[text] = min(rule, rules.get(text, rule))
 
     def find(self, number: str) -> Rule | None:
-        """The rule that holds for a number."""
+        """Return the best-ranked rule that matches a number, or None."""
         named = (self.equal.get(number), self.alike.get(number.lower()))
         found = [rule for rule in named if rule is not None]
         matching = (each for each in self.patterns if each.pattern and each.pattern.search(number))
@@ -99,20 +99,20 @@ class Plan:
 
 
 class Dialplan:
-    """All plans."""
+    """The rules of the `dialplan` table, grouped by `dpid`."""
 
     def __init__(self) -> None:
         self.bad_rows = 0
-        self.mistakes: list[str] = []  # what is wrong with the first of those
+        self.mistakes: list[str] = []  # error messages for the first invalid rows
         self._plans: dict[int, Plan] = {}
 
     def replace(self, rows: Iterable[Row]) -> None:
-        """Rows of COLUMNS; unusable ones are counted."""
+        """Replace all rules with `rows` (in COLUMNS order), counting and skipping invalid rows."""
         for _ in self.replacing(rows):
             pass
 
     def replacing(self, rows: Iterable[Row]) -> Iterator[None]:
-        """The same in small steps; until the last one the old rows hold."""
+        """Replace all rules incrementally; the old rules apply until the last step."""
         plans: dict[int, Plan] = {}
         bad = 0
         mistakes: list[str] = []
@@ -133,7 +133,7 @@ class Dialplan:
         self._plans, self.bad_rows, self.mistakes = plans, bad, mistakes
 
     def translate(self, number: str | bytes, plan: int) -> Translation | None:
-        """What the rules make of a number; None: none does, or it is too long for one."""
+        """Translate a number by one plan; return None if no rule matches or it is too long."""
         rules, text = self._plans.get(plan), as_text(number)
         if rules is None or len(text) > TRANSLATED_BYTES:
             return None
@@ -142,7 +142,7 @@ class Dialplan:
 
 
 def rule_of(row: Row, place: int) -> tuple[int, Rule | None]:
-    """The plan and the rule of a row, None if it is disabled; ValueError says what is wrong."""
+    """Parse a row into (dpid, rule); the rule is None if disabled. Raises ValueError."""
     fields = [(value or b"").decode("utf-8", "replace") for value in row]
     texts = dict(zip(COLUMNS, fields, strict=True))
     numbers = {name: _number(texts[name], name) for name in ("dpid", "pr", "match_op", "disabled")}

@@ -1,4 +1,4 @@
-"""The pipes as a policy names them: with what the configuration has declared about each."""
+"""Named rate limits (pipes) for policies, with the defaults from the configuration."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ _NO_ROOM = 2
 
 
 class Declared(NamedTuple):
-    """A pipe of the configuration."""
+    """The configured limit and algorithm of a rate limit pipe."""
 
     limit: int
     algorithm: int
 
 
 class Ratelimit:
-    """Asks the shared pipes and counts what is refused."""
+    """Checks requests against the shared rate limit pipes and counts rejections."""
 
     def __init__(
         self,
@@ -36,7 +36,7 @@ class Ratelimit:
         self._default = algorithms.number_of(default_algorithm)
 
     def check(self, name: str, limit: int | None, algorithm: str | None, now: float) -> bool:
-        """Whether one more may pass the pipe; ValueError when nobody has said how many may."""
+        """Return True if a pipe admits one more request; raise ValueError if it has no limit."""
         chosen = self._default
         declared = self._declared.get(name)
         if declared is not None:
@@ -49,7 +49,7 @@ class Ratelimit:
             raise ValueError(f"a limit is 0 to {bounds.PIPE_LIMIT}, not {limit}")
         if algorithm is not None:
             chosen = algorithms.number_of(algorithm)
-        key = name.encode("utf-8", "surrogateescape")  # it may come from bytes that are no text
+        key = name.encode("utf-8", "surrogateescape")  # the name may come from non-UTF-8 bytes
         verdict = self.pipes.check(key, limit, chosen, int(now * 1000))
         if verdict == _ADMITTED:
             return True

@@ -1,4 +1,4 @@
-"""What a policy has beside its requests; a worker without it has none of these."""
+"""Optional services for policies: script tables, bans, custom counters and the dialplan."""
 
 from __future__ import annotations
 
@@ -10,29 +10,30 @@ from proxy.script_tables.table import ScriptTable
 
 
 class Bans(Protocol):
-    """Whom the flood guard keeps out."""
+    """The interface of the flood guard's list of banned addresses."""
 
     def ban(self, address: str, seconds: float) -> bool:
-        """Have all nodes drop what an address sends; False for one that is trusted."""
+        """Make all nodes drop an address's traffic for `seconds`; False if it is trusted."""
 
     def note_wrong_password(self, address: str) -> None:
-        """Count one, and ban who sends too many."""
+        """Count a wrong password from an address, and ban it after too many."""
 
 
 class Counting(Protocol):
-    """Figures of the policy's own."""
+    """The interface of the policy's custom counters."""
 
     def count(self, name: str, by: int) -> None:
-        """Add to a figure; KeyError for a name that nobody has declared."""
+        """Increase a custom counter; raise KeyError if its name is not declared."""
 
 
 class Toolbox:
-    """Everything here may be replaced by a reload."""
+    """The optional services that a policy can use; a reload may replace any of them."""
 
     def __init__(self) -> None:
-        self.tables: Mapping[str, ScriptTable] = {}  # what the policy keeps, by name
-        self.bans: Bans | None = None  # where [flood] is enabled
+        self.tables: Mapping[str, ScriptTable] = {}  # the policy's shared tables, by name
+        self.bans: Bans | None = None  # set if [flood] is enabled
         self.figures: Counting | None = None
-        self.find_password: Callable[..., Any] | None = None  # the policy's, if it has one
-        self.owns: Callable[[bytes], bool] = lambda call_id: True  # whether answers come here
-        self.dialplan = Dialplan()  # of the database
+        self.find_password: Callable[..., Any] | None = None  # the policy's function, if defined
+        # whether this worker owns a Call-ID
+        self.owns: Callable[[bytes], bool] = lambda call_id: True
+        self.dialplan = Dialplan()  # loaded from the database

@@ -1,14 +1,13 @@
-"""Phones that sleep: a branch that starts late (RFC 8599).
+"""Push notifications (RFC 8599): a branch that starts once its phone has re-registered.
 
-A phone whose connection is closed gets a push. Its branch waits, like one whose host name is not
-resolved yet, until the phone has registered anew, with its password and by whatever way it has
-then. Nobody tells us of that: the record of the user is looked at several times a second, so it
-may come by another worker, another node or a database.
+A phone whose connection is closed gets a push. Its branch waits, like one in DNS lookup, until the
+phone has registered again over any flow. The user's location record is polled several times a
+second, so the REGISTER may arrive via another worker, another node or a database.
 
-A phone that seems to be awake is called at once. It gets the push if it says nothing for a second,
-or if the request does not reach it.
+A phone that appears reachable is called at once. It gets the push if it does not respond within a
+second or the request cannot be delivered.
 
-The request is kept meanwhile (kept_requests.py), for whoever takes the place of a dead worker.
+Meanwhile the request is stored (`KeptRequests`), so that it survives a worker crash.
 """
 
 from __future__ import annotations
@@ -43,20 +42,20 @@ if TYPE_CHECKING:
     from proxy.core.relay import Relay
     from proxy.sip.message import Message
 
-WAKING: Final = {"INVITE": "call", "MESSAGE": "message"}  # methods, and what the push says
-LOOK_S: Final = 0.2  # between two looks at whether a phone has come,
-LOOK_LATER_S: Final = 1.0  # and after SOON_S, when most have
+WAKING: Final = {"INVITE": "call", "MESSAGE": "message"}  # push event by SIP method
+LOOK_S: Final = 0.2  # interval for polling the location record
+LOOK_LATER_S: Final = 1.0  # interval after SOON_S, when most phones have registered
 SOON_S: Final = 6.0
-SILENCE_S: Final = 1.0  # of a phone that seems to be awake, until it gets a push
-PUSH_S: Final = 10.0  # for the service that sends it
-TIMED_OUT: Final = 408  # by then nobody calls any more
-ASLEEP: Final = 430  # the status of such a branch: it says less than anybody's answer
+SILENCE_S: Final = 1.0  # response timeout before a reachable phone gets a push
+PUSH_S: Final = 10.0  # timeout for the push service
+TIMED_OUT: Final = 408  # after a transaction timeout the caller is gone
+ASLEEP: Final = 430  # status of a branch whose phone did not wake; ranks below other 4xx
 UNKNOWN_TOKEN: Final = 410
-CALLER_LETTERS: Final = 256  # of who calls: Apple takes 4,096 bytes in all
+CALLER_LETTERS: Final = 256  # limit on caller URI and name; APNs allows 4,096 bytes in all
 
 
 class Waiting(Timed):
-    """A branch whose phone may have to wake up; `key` is its row, b"" before there was a push."""
+    """A branch whose phone may need a push; `key` is its stored request, b"" before the push."""
 
     def __init__(
         self, waker: Waker, branch: Branch, sleeper: Sleeper, request: Message, now: float
@@ -69,37 +68,38 @@ class Waiting(Timed):
         self.since = now
         self.until = 0.0
         self.key = b""
-        self.stamp = 0  # of the user's record when it was looked at last
+        self.stamp = 0  # stamp of the user's location record at the last poll
         self.caller: dict[str, str] = {}
 
     def fire(self, timer: int, now: float) -> None:
-        """See whether the phone has come, or need not come any more."""
+        """Poll for the phone's registration and schedule the next poll."""
         if not self.is_over:
             pause = LOOK_S if now < self.since + SOON_S else LOOK_LATER_S
-            self.waker.worker.layer.timers.start(now, pause, self, 0)  # first: a look may fail
+            # first, because the poll may raise
+            self.waker.worker.layer.timers.start(now, pause, self, 0)
             if not self.waker.look(self, now):
                 self.is_over = True
 
     def resume(self, pending: Pending) -> None:
-        """The push service has answered, or its time is over."""
+        """Handle the push service's response or timeout."""
         self.waker.answered(self, pending.outcome())
 
 
 class Waker(Feature):
-    """What one worker does for phones that sleep."""
+    """One worker's sender of push notifications, which holds branches until phones register."""
 
     def __init__(self, worker: WorkerContext, kept: KeptRequests) -> None:
         self.worker = worker
         self.kept = kept
 
     def can_wake(self, method: str) -> bool:
-        """Whether phones are woken for such a request."""
+        """Return True if push is enabled and requests of this method trigger it."""
         return method in WAKING and self.worker.registrar.rules.push is not None
 
     # -- sending pushes ----------------------------------------------------------------------
 
     def delay_branch(self, branch: Branch, now: float) -> bool:
-        """Whether a branch has to wait for its phone; one that seems to be there is watched."""
+        """Return True if a branch must wait for a push; a reachable phone is only monitored."""
         context = cast("Fork", branch.context)
         request, sleeper = context.relay.message, branch.target.sleeper
         if sleeper is None or not self.can_wake(request.method):
@@ -113,7 +113,7 @@ class Waker(Feature):
         return not is_awake
 
     def on_branch_unreachable(self, branch: Branch, status: int, now: float) -> None:
-        """A phone that seemed to be awake was not reached: it sleeps."""
+        """Retry a failed branch with a push, because its phone only appeared to be reachable."""
         context = cast("Fork", branch.context)
         target = branch.target
         sleeper = target.sleeper
@@ -126,11 +126,11 @@ class Waker(Feature):
         context.start_branch(target, branch.breadth, now)
 
     def wake(self, one: Waiting, now: float) -> bool:
-        """Keep the request and have the push sent; False when there is no room."""
+        """Store the request and send the push; return False if it cannot be stored."""
         relay, now_s = cast("Fork", one.branch.context).relay, self.worker.wall
         push = self.worker.registrar.rules.push
         key = key_of(one.request, one.sleeper.token)
-        known = self.kept.until(key)  # of one that has died: the phone has got its push
+        known = self.kept.until(key)  # stored by a crashed worker, which already sent the push
         until = known or now_s + int(push.patience if push else 0)
         if not self.kept.keep(key, relay, until):
             self.worker.counters.add(ids.PUSHES_REFUSED, 1)
@@ -142,7 +142,7 @@ class Waker(Feature):
         return True
 
     def push(self, one: Waiting, event: str) -> None:
-        """Have a push sent; nobody waits for that."""
+        """Send a push notification for `event` without waiting for the result."""
         worker = self.worker
         if Lookups not in worker.features:
             return
@@ -159,7 +159,7 @@ class Waker(Feature):
             answer.waiter = one
 
     def answered(self, one: Waiting, answer: HttpAnswer) -> None:
-        """What the service has said of a push."""
+        """Handle the push service's response; on 410, remove the token and end the branch."""
         if answer.ok:
             return
         worker = self.worker
@@ -176,12 +176,13 @@ class Waker(Feature):
     # -- waiting for phones ------------------------------------------------------------------
 
     def look(self, one: Waiting, now: float) -> bool:
-        """Whether a phone has to be waited for any longer."""
+        """Poll one waiting branch; return True if it has to keep waiting."""
         branch, context = one.branch, one.branch.context
         if context is None or context.final_status or branch.state > CALLING or branch.given_up:
             if one.key and branch.given_up and not branch.heard:
                 self.cancel(one)
-            if context is not None and branch.state == LOCATING:  # no CANCEL ends a MESSAGE's
+            # a MESSAGE branch is never cancelled
+            if context is not None and branch.state == LOCATING:
                 self.give_up(one, now)
             return self.forget(one)
         phone = self.phone_now(one)
@@ -199,7 +200,7 @@ class Waker(Feature):
         return True
 
     def phone_now(self, one: Waiting) -> Target | None:
-        """The phone, if it has registered anew and can be reached."""
+        """Return the phone's target if it has re-registered and is reachable, else None."""
         worker, sleeper = self.worker, one.sleeper
         table = worker.registrar.table
         stamp = table.snapshot(sleeper.aor)[1]
@@ -213,7 +214,7 @@ class Waker(Feature):
         return None
 
     def way_to(self, one: Waiting, phone: Target) -> Target | None:
-        """How a phone that has come is reached: from here, or by the node where it is."""
+        """Return the target for a re-registered phone, directly or via its home node, or None."""
         worker, context = self.worker, cast("Fork", one.branch.context)
         if Homes in worker.features:
             called = context.relay.request_uri
@@ -223,46 +224,46 @@ class Waker(Feature):
         return phone if is_reachable(worker, phone) else None
 
     def bring(self, one: Waiting, phone: Target, now: float) -> None:
-        """Call a phone that has come, in the place of the branch that waited for it."""
+        """Replace a waiting branch with one to the re-registered phone."""
         self.worker.counters.add(ids.PHONES_WOKEN, 1)
         branch, client = one.branch, one.branch.client
         before = branch.target
         if client is not None and (phone.uri, phone.received) == (before.uri, before.received):
-            if not client.address.transport:  # it has slept through all repetitions so far
+            if not client.address.transport:  # UDP: it has missed all retransmissions so far
                 self.worker.layer.send(client.datagram, client.address, client.listener)
             return
         context = cast("Fork", branch.context)
-        phone.sleeper = None  # it need not be woken again
+        phone.sleeper = None  # no second push
         phone.headers = before.headers
         context.open += 1
         context.start_branch(phone, branch.breadth, now)
         if client is None:
             self.give_up(one, now)
             return
-        branch.given_up = True  # what was sent may still arrive, and then has to be cancelled
+        branch.given_up = True  # the earlier request may still arrive and must then be cancelled
         context.fall_silent(branch, now)
         branch.status = ASLEEP
 
     def give_up(self, one: Waiting, now: float) -> None:
-        """End a branch whose phone does not come, or comes by another."""
+        """Close a waiting branch whose phone did not register or got a new branch."""
         context = cast("Fork", one.branch.context)
         one.branch.target.sleeper = None
         context.close(one.branch, ASLEEP, None, now)
 
     def cancel(self, one: Waiting) -> None:
-        """Tell a phone that nobody calls any more."""
+        """Send a "cancel" push for an INVITE that is no longer ringing."""
         if one.request.method == "INVITE":
             self.push(one, "cancel")
 
     def forget(self, one: Waiting) -> bool:
-        """Nobody waits for this phone any more: False."""
+        """Remove a waiting branch's stored request; always return False."""
         if one.key:
             self.kept.remove(one.key)
         return False
 
 
 def caller_shown(relay: Relay) -> dict[str, str]:
-    """Who calls, as the phone will hear it; nothing of one who withholds that."""
+    """Return the caller's URI and display name for a push; empty if they are withheld."""
     message, changes = relay.message, relay.changes
     given = changes.given(FROM) if changes is not None else b""
     address = parse_name_addr(given or message.value(message.first_of(FROM)))

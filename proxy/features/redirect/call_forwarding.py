@@ -1,4 +1,4 @@
-"""Where a phone sends its calls: what a 3xx says, and whether to believe it (RFC 3261 §8.1.3.4)."""
+"""Call forwarding by following 3xx redirects from registered phones (RFC 3261 §8.1.3.4)."""
 
 from __future__ import annotations
 
@@ -22,12 +22,12 @@ if TYPE_CHECKING:
     from proxy.core.proxy_request import ProxyRequest
     from proxy.features.gateways.failover import Tried
 
-MOST = 1_000  # the weight of a Contact without any
+MOST = 1_000  # q of a Contact without a q parameter, in thousandths
 REASON = re.compile(rb";\s*reason\s*=\s*\"?([a-z-]{1,20})", re.IGNORECASE)
 
 
 async def follow(request: ProxyRequest, outcome: Outcome | Tried, at_most: int) -> Outcome | Tried:
-    """What `request.follow()` does."""
+    """Follow a registered phone's 3xx, at most `at_most` times (`request.follow()`)."""
     if not 300 <= outcome.status < 400 or outcome.response is None:
         return outcome
     domains = request.worker.registrar.rules.domains
@@ -53,7 +53,8 @@ async def go_to(
     """
     relay, before, forwarder = request.relaying, request.outcome, request.forwarder
     uri, changes, message = relay.request_uri, relay.changes, before_engines(request)
-    changes = None if changes is None else changes.without(())  # as they are now
+    # a copy of the current header changes
+    changes = None if changes is None else changes.without(())
     referred_uri, relay.referred_uri = relay.referred_uri, place
     request.forwarder = user_with(request.worker, owner)
     name_forwarder(request, owner)
@@ -70,21 +71,22 @@ async def go_to(
             outcome = ended(request.unplaced or 480)
         elif not outcome.status:
             await outcome
-        last = await follow(request, outcome, at_most)  # at the expense of who is called by now
+        # further redirects are billed to the new callee
+        last = await follow(request, outcome, at_most)
     finally:
         request.forwarder, relay.referred_uri = forwarder, referred_uri
     if last.status >= 300:
         name_forwarder(request, b"" if forwarder is None else forwarder.aor)
         request.redirect(uri)
         relay.changes, relay.message = changes, message
-        # Names that were changed stay among the originals: answers from there still bear them.
+        # Rewritten headers stay in `originals`, because late responses still carry them.
         for header, value in [*relay.originals.items()]:
             relay.rename(header, relay.amended().given(header) or value)
     return last
 
 
 def before_engines(request: ProxyRequest) -> Message:
-    """The request with the body that the policy has given it, and not what an engine made of it."""
+    """Return the request with the policy's SDP, before the media relay rewrote it."""
     context, message = request.context, request.relaying.message
     if isinstance(context, AnchoredFork) and message in context.offers.values():
         return context.came
@@ -92,7 +94,7 @@ def before_engines(request: ProxyRequest) -> Message:
 
 
 def name_forwarder(request: ProxyRequest, user: bytes) -> None:
-    """Note in the call's record who pays for it from here on."""
+    """Store the forwarding user, to whom the call is billed, in the dialog record."""
 
     def name(record: DialogRecord) -> bool:
         record.forwarded_by = user
@@ -105,9 +107,10 @@ def name_forwarder(request: ProxyRequest, user: bytes) -> None:
 def next_place(
     response: Message, phone: Target, called: Uri, domains: Domains, been: list[bytes]
 ) -> bytes:
-    """The most wanted address of a 3xx where the call has not been; empty: there is none.
+    """Return the highest-q Contact of a 3xx that was not tried yet, or empty bytes.
 
-    Many phones put their own host behind the number that somebody has typed in: ours is meant.
+    Many phones append their own host to the number that the user entered; it is replaced by the
+    called domain.
     """
     try:
         contacts = parse_contacts(response.headers(CONTACT))
@@ -127,16 +130,16 @@ def next_place(
 
 
 def diversion(called: Uri, response: Message) -> bytes:
-    """The value of Diversion (RFC 5806) for who has sent the call elsewhere, and why."""
+    """Build the Diversion header value (RFC 5806) with the forwarding user and the reason."""
     said = REASON.search(b",".join(response.named(b"Diversion")))
     return b"<%b>;reason=%b;counter=1" % (called.raw, said[1].lower() if said else b"unconditional")
 
 
 def give_up_redirections(context: Fork | None, first: int) -> Target | None:
-    """Let no caller hear of a 3xx; the phone that has sent it, of the branches from `first` on.
+    """Turn all 3xx results into 480, and return the target that sent the best one.
 
-    None where that was none of our phones: who it speaks for is not known. Nor is any followed
-    twice.
+    Only branches from `first` on are candidates. The result is None if the target is not a
+    registered phone, because its user is then unknown, or if the 3xx was already followed.
     """
     if context is None:
         return None
@@ -149,7 +152,7 @@ def give_up_redirections(context: Fork | None, first: int) -> Target | None:
 
 
 def ended(status: int) -> Outcome:
-    """The outcome where nobody was called."""
+    """Return a completed `Outcome` with `status`, for a request that was not forwarded."""
     outcome = Outcome()
     outcome.end(status)
     return outcome

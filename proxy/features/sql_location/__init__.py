@@ -1,1 +1,1 @@
-"""Answers that wait for a database."""
+"""Responses and requests that have to wait for the location database."""

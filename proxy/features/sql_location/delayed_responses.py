@@ -1,8 +1,8 @@
-"""REGISTERs that are committed here and wait for their database: the 200 is sent when it has them.
+"""Write-through registration: the 200 to a REGISTER is delayed until the database has it.
 
-Nothing waits but these answers. They leave in the order in which they came, all up to the place in
-the change ring that the storage process has made durable; what takes too long is answered 503.
-Who comes again for the same row would be refused for ever: that is 500 (RFC 3261 §10.3).
+Only these responses wait. They are sent in order of arrival, up to the change ring position that
+the storage process has made durable; after a timeout the response is 503. If the database rejects
+the row, a retry would fail too, so the response is 500 (RFC 3261 §10.3).
 """
 
 from __future__ import annotations
@@ -24,16 +24,16 @@ from proxy.versions.hlc import HybridClock
 
 
 class Committed(Protocol):
-    """The table that was committed to."""
+    """The interface of the location table to which a REGISTER was committed."""
 
     changed_at: int
 
     def snapshot(self, key: bytes) -> tuple[bytes | None, int]:
-        """The record of an AoR."""
+        """Return an AoR's record and its stamp."""
 
 
 class DelayedAnswers(Feature):
-    """The waiting answers of one worker, bounded in number and in time."""
+    """One worker's queue of delayed REGISTER responses, limited in length and time."""
 
     def __init__(
         self,
@@ -52,9 +52,9 @@ class DelayedAnswers(Feature):
         self.limit = limit
         self.retry_after = retry_after
         self.counters = counters
-        self.clock = clock  # it has just given the change its version
+        self.clock = clock  # its last value is the version of the change just made
         self.refusals = refusals
-        # Behind which place in the ring, until when, who, what to answer, and the change's version.
+        # Entries: ring position, deadline, request, result to send, version of the change.
         self.queue: deque[tuple[int, float, ServerRequest, RegisterResult, int]] = deque()
 
     def delay_register_response(self, request: Any, result: RegisterResult) -> bool:
@@ -65,9 +65,10 @@ class DelayedAnswers(Feature):
     def hold(
         self, request: ServerRequest, result: RegisterResult, table: Committed, now: float
     ) -> bool:
-        """Whether the answer has to wait; then it is sent, or refused, without its policy.
+        """Take over a REGISTER's response and return True, unless the 200 can be sent now.
 
-        What changed nothing may repeat what has not been written yet, so it waits for everything.
+        A REGISTER that changed nothing may repeat one that is not yet written, so it waits for all
+        earlier changes.
         """
         if result.changed:
             position, version = table.changed_at, self.clock.last
@@ -85,9 +86,10 @@ class DelayedAnswers(Feature):
         return True
 
     def release(self, data: bytes = b"") -> None:
-        """Send what the database has by now."""
+        """Send the responses whose changes the database has stored."""
         done = self.ring.done(self.reader)
-        is_doubtful = self.refusals.look()  # after `done`: what was refused until then stands there
+        # read after `done`, so it has all rejections up to there
+        is_doubtful = self.refusals.look()
         queue = self.queue
         while queue and queue[0][0] <= done:
             position, _, request, result, version = queue.popleft()
@@ -95,7 +97,7 @@ class DelayedAnswers(Feature):
                 request.answer(result.status, result.reason, result.headers, b"")
 
     def expire(self, now: float) -> None:
-        """Refuse what has waited for too long; the phone will come again."""
+        """Reply 503 to the REGISTERs that have waited too long; the phones will retry."""
         queue = self.queue
         if not queue or queue[0][1] > now:
             return
@@ -107,7 +109,7 @@ class DelayedAnswers(Feature):
     def _is_refused(
         self, request: ServerRequest, result: RegisterResult, position: int, version: int
     ) -> bool:
-        """Whether the database has all up to there but this; then the phone is told."""
+        """Reply 500 or 503 and return True if the database rejected this change, or may have."""
         if position <= self.refusals.doubtful:
             self._send_back(request)
         elif mark_of(result.aor, version) in self.refusals.marks:
@@ -121,7 +123,7 @@ class DelayedAnswers(Feature):
 
 
 def last_version(request: ServerRequest, result: RegisterResult, table: Committed) -> int:
-    """The version of what an earlier REGISTER of the same phone has left; 0 for nothing."""
+    """Return the newest version among the bindings with this REGISTER's Call-ID, or 0."""
     record = table.snapshot(result.aor)[0]
     if record is None or binding_count(record) < 0:
         return 0

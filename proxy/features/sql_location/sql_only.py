@@ -1,8 +1,8 @@
-"""sql-only: registrations live in one database for several servers, and nowhere else.
+"""The sql-only location mode: bindings are stored only in a database shared by several servers.
 
-A REGISTER goes to the storage process whole and comes back as an answer. Before a policy runs, the
-record of the Request-URI is fetched into a table of this worker's own, where `lookup` finds it; it
-is good for that request, so it is fetched anew for the next one and forgotten soon after.
+A REGISTER is passed whole to the storage process, which returns the response. Before a policy runs,
+the Request-URI's record is fetched into a worker-local table for `lookup`. It is fetched again for
+each request and removed soon afterwards.
 """
 
 from __future__ import annotations
@@ -26,18 +26,18 @@ if TYPE_CHECKING:
     from proxy.core.request import ServerRequest
 
 Ask = Callable[[int, Fields, Pending], None]
-KEPT_SECONDS = 5.0  # an awaiting policy may look its record up as late as that
+KEPT_SECONDS = 5.0  # a suspended policy may still look the record up this much later
 
 
 class SavingByStorage:
-    """A REGISTER on its way to the database and back."""
+    """A REGISTER that is waiting for the storage process to save it."""
 
     def __init__(self, remote: SqlOnlyClient, request: ServerRequest) -> None:
         self.remote = remote
         self.request = request
 
     def resume(self, pending: Pending) -> None:
-        """The storage process has decided, or could not."""
+        """Send the response that the storage process built, or 503 if it failed."""
         request, answer = self.request, pending.result
         if answer and answer.status == 0 and answer.rows:
             status, reason, headers = answer.rows[0]
@@ -47,7 +47,7 @@ class SavingByStorage:
 
 
 class Fetching:
-    """A request whose record is being fetched."""
+    """A request that is waiting for its Request-URI's bindings from the database."""
 
     def __init__(
         self, remote: SqlOnlyClient, request: ServerRequest, policy: Any, key: bytes
@@ -58,7 +58,7 @@ class Fetching:
         self.key = key
 
     def resume(self, pending: Pending) -> None:
-        """Go on with the policy; without an answer nobody can say who is registered: 503."""
+        """Cache the fetched record and start the policy; reply 503 if the query failed."""
         answer = pending.result
         if not answer or answer.status != 0:
             self.remote.refuse(self.request)
@@ -68,13 +68,14 @@ class Fetching:
 
 
 class SqlOnlyClient(Feature):
-    """The worker's end of sql-only."""
+    """The worker's client for the sql-only location mode."""
 
     def __init__(self, worker: WorkerContext, ask: Ask, retry_after: bytes) -> None:
         self.worker = worker
         self.ask = ask
         self.retry_after = retry_after
-        self.kept: OrderedDict[bytes, float] = OrderedDict()  # until when, the earliest first
+        # expiry time per cached key, earliest first
+        self.kept: OrderedDict[bytes, float] = OrderedDict()
 
     def on_request(self, request: Any, policy: Handler) -> Handler | None:
         """Delay the policy until the bindings of the Request-URI have been fetched."""
@@ -86,7 +87,7 @@ class SqlOnlyClient(Feature):
         return True
 
     def register(self, request: ServerRequest) -> None:
-        """Let the storage process save; the answer comes without the policy."""
+        """Pass a REGISTER to the storage process; the response is sent without the policy."""
         if not request.hold():
             return
         request.waiting = True
@@ -98,7 +99,7 @@ class SqlOnlyClient(Feature):
         self.ask(int(Kind.REGISTER), fields, pending)
 
     def fetch(self, request: ServerRequest, policy: Any) -> bool:
-        """Whether the policy has to wait for the record of the Request-URI."""
+        """Start fetching the Request-URI's record; return True if the policy must not run yet."""
         if request.method == "REGISTER" or request.in_dialog:
             return False
         try:
@@ -111,14 +112,14 @@ class SqlOnlyClient(Feature):
         if not uri.user:
             return False
         if not request.hold():
-            return True  # it has been refused
+            return True  # already rejected
         pending = Pending()
         pending.waiter = Fetching(self, request, policy, key)
         self.ask(int(Kind.LOOKUP), [key], pending)
         return True
 
     def keep(self, key: bytes, payload: bytes | None) -> None:
-        """Have the record where lookup finds it, or have none there."""
+        """Put a fetched record into the local location table, or remove it if it is empty."""
         table = self.worker.registrar.table
         count = binding_count(payload) if payload is not None else 0
         if count <= 0:
@@ -132,13 +133,13 @@ class SqlOnlyClient(Feature):
             self.worker.registrar.faults.full += 1
 
     def expire(self, now: float) -> None:
-        """Forget what has been fetched a while ago."""
+        """Remove the fetched records that are older than KEPT_SECONDS."""
         table = self.worker.registrar.table
         while self.kept and next(iter(self.kept.values())) <= now:
             key, _ = self.kept.popitem(last=False)
             table.commit(key, table.snapshot(key)[1], None, 0, 0)
 
     def refuse(self, request: ServerRequest) -> None:
-        """The database is late or away."""
+        """Reply 503 because the database is slow or down."""
         self.worker.counters.add(STORAGE_PARKED_LATE, 1)
         request.answer(503, reason_phrase(503), self.retry_after, b"")

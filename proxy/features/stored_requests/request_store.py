@@ -1,8 +1,8 @@
-"""Requests that wait for a phone, kept where others find them.
+"""Shared storage of requests that wait for a phone, so that they survive a crash.
 
-Once a caller has heard anything it repeats its request no more, and what the policy wants if nobody
-answers would die with the worker. Whoever takes the place of a dead worker or node puts the
-requests in anew, and has the same branches (R4).
+A caller stops retransmitting after any response, so the policy's no-answer handling would be lost
+with the worker. The worker or node that takes over injects the stored requests again and computes
+the same branches (R4).
 """
 
 from __future__ import annotations
@@ -25,22 +25,22 @@ if TYPE_CHECKING:
     from proxy.core.relay import Relay
     from proxy.sip.message import Message
 
-CONTACT: Final = b"waiting"  # of each row, which has no other
-SCANNED: Final = 500  # rows at a stretch
+CONTACT: Final = b"waiting"  # dummy contact of every row
+SCANNED: Final = 500  # rows per scan step
 
 
 class Row(NamedTuple):
-    """A request as it came; stored as a registered contact is, and so shared."""
+    """A stored request; it is encoded as a binding, so it is replicated like one."""
 
     until: int  # wall-clock seconds
-    origin: int  # the node that has it,
-    process: int  # and the worker
+    origin: int  # ID of the owning node
+    process: int  # PID of the owning worker
     listener: int
     sockaddr: bytes
     data: bytes
 
     def binding(self) -> Binding:
-        """It as it lies in the table."""
+        """Encode the stored request as a binding for the table."""
         made = Binding(CONTACT)
         made.expires, made.origin = self.until, self.origin
         made.later = {
@@ -52,7 +52,7 @@ class Row(NamedTuple):
 
 
 def row_in(payload: bytes | None) -> Row | None:
-    """The request in a record; None where it waits no more."""
+    """Decode a stored request from a table record; return None if it no longer waits."""
     if payload is None or binding_count(payload) < 1:
         return None
     binding = decode(payload)[0]
@@ -64,7 +64,7 @@ def row_in(payload: bytes | None) -> Row | None:
 
 
 class KeptRequests(Feature):
-    """Those of one worker, whose process number is `process`, in a table that all share."""
+    """One worker's access to the shared table of stored requests; `process` is its PID."""
 
     def __init__(self, worker: WorkerContext, table: LocationTable, process: int) -> None:
         self.worker = worker
@@ -81,26 +81,26 @@ class KeptRequests(Feature):
         self.remove(key)
 
     def until(self, key: bytes) -> int:
-        """Until when a request is kept already, by somebody who may have died; 0: it is not."""
+        """Return the expiry time of an already stored request, or 0 if it is not stored."""
         row = row_in(self.table.snapshot(key)[0])
         return row.until if row is not None else 0
 
     def keep(self, key: bytes, relay: Relay, until: int) -> bool:
-        """Keep a request until that second; False where there is no room."""
+        """Store a request until the wall-clock second `until`; return False if that fails."""
         origin, source = self.worker.registrar.rules.node, relay.source
         data = relay.message.data
         row = Row(until, origin, self.process, relay.listener, source.sockaddr, data)
         return self._write(key, row.binding())
 
     def remove(self, key: bytes) -> None:
-        """Say that nobody waits any more, to other nodes as well: the row ends now."""
+        """Expire a stored request now, so that its removal is replicated to other nodes."""
         if self.table.snapshot(key)[0] is not None:
             ended = Binding(CONTACT)
             ended.expires, ended.origin = self.worker.wall, self.worker.registrar.rules.node
             self._write(key, ended)
 
     def _write(self, key: bytes, binding: Binding) -> bool:
-        """Write a row, of which this is the newest state."""
+        """Write a row with a new version; return False on failure."""
         binding.version = self.worker.clock.tick(self.worker.wall_ms, 0)
         try:
             return commit_bindings(self.table, key, self.table.snapshot(key)[1], [binding])
@@ -108,7 +108,7 @@ class KeptRequests(Feature):
             return False
 
     def sweep(self, horizon: ExpiryHorizon) -> None:
-        """Take out what has ended."""
+        """Delete expired rows from the table."""
         for keys in in_parts(partial(self.table.due, horizon.now), SCANNED):
             for key in keys:
                 try:
@@ -117,7 +117,7 @@ class KeptRequests(Feature):
                     continue
 
     def rows(self) -> list[Row]:
-        """What waits here and at other nodes."""
+        """Return the unexpired stored requests of all nodes."""
         rows: list[Row] = []
         for found in in_parts(self.table.scan, SCANNED):
             waiting = [row_in(payload) for _, payload in found]
@@ -126,6 +126,6 @@ class KeptRequests(Feature):
 
 
 def key_of(request: Message, phone: bytes = b"") -> bytes:
-    """The same for the same request, and phone that it waits for, whichever worker has them."""
+    """Return the table key for a request and the phone it waits for; equal on all workers."""
     told = (request.branch, request.call_id, request.from_tag, phone)
     return blake2b(b"\0".join(told), digest_size=16).digest()

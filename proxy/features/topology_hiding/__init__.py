@@ -1,1 +1,1 @@
-"""Calls whose sides see this server alone: what they would see else travels sealed."""
+"""Topology hiding: each party sees only this server; hidden headers travel encrypted."""

@@ -1,9 +1,9 @@
-"""Calls between whose sides this server stands: each knows the other by a tag of ours.
+"""B2BUA mode of topology hiding: each party sees a server-generated tag for the other.
 
-    B2B.kD0x…      a prefix, and sealed: which side that is, its call, and its own tag
+    B2B.kD0x…      a prefix, then encrypted: the party, its dialog ID and its real tag
 
-Whoever names such a tag says to whom it leads, so the Contact beside it is but our address. What
-either side sends first has the number 1 on the other side.
+The tag identifies the destination party, so the Contact needs only the server's address. Each
+party's first CSeq becomes 1 on the other leg.
 """
 
 from __future__ import annotations
@@ -29,17 +29,17 @@ from proxy.sip.references import NAME_THEIR_OWN, NAMED, parts_of_name, shifted
 if not cython.compiled:
     from proxy.sip.grammar import cut, holds
 
-PREFIX = b"B2B"  # OpenSIPS' b2b modules say so too
+PREFIX = b"B2B"  # as in OpenSIPS' b2b modules
 BEGINNING = PREFIX + b"."
-BOUND = b"a tag"  # no Call-ID, to which other texts are bound
-CALL_IDS = b"c"  # what is another to a side: the Call-ID,
-TAGS = b"t"  # and the tag of the other side
+BOUND = b"a tag"  # encryption context; differs from any Call-ID
+CALL_IDS = b"c"  # translation flag: the Call-ID is replaced
+TAGS = b"t"  # translation flag: the other party's tag is replaced
 TAG = re.compile(rb"(?i)(;\s*tag\s*=\s*)[^;\s]*")
-OWN = (b"to", b"local")  # the tag of whoever gets a Replaces, Join or Target-Dialog
+OWN = (b"to", b"local")  # the receiver's own tag in Replaces, Join or Target-Dialog
 
 
 class Party:
-    """Who is meant by a tag of ours."""
+    """The decrypted content of a B2BUA tag: the party, its dialog ID and its real tag."""
 
     def __init__(self, side: bytes, did: bytes, tag: bytes) -> None:
         self.side = side
@@ -48,7 +48,7 @@ class Party:
 
 
 def party_of(signer: Signer, tag: bytes) -> Party | None:
-    """Who is meant; None for a tag that is not ours."""
+    """Decrypt a B2BUA tag; return None if this server did not generate it."""
     if not tag.startswith(BEGINNING):
         return None
     texts = opened(signer, BOUND, tag[len(BEGINNING) :])
@@ -56,13 +56,13 @@ def party_of(signer: Signer, tag: bytes) -> Party | None:
 
 
 def tag_meant(signer: Signer, tag: bytes) -> bytes:
-    """A side's own tag for one that we have shown; any other is what it is."""
+    """Return the real tag behind a B2BUA tag; any other tag is returned unchanged."""
     party = party_of(signer, tag)
     return tag if party is None else party.tag
 
 
 def tag_shown(signer: Signer, hidden: Hidden, side: bytes, tag: bytes) -> bytes:
-    """The tag by which the other side knows this one."""
+    """Return the tag under which the other party sees `side`."""
     if not hidden.stands_between or not tag:
         return tag
     did = hidden.did()
@@ -80,7 +80,7 @@ def tag_shown(signer: Signer, hidden: Hidden, side: bytes, tag: bytes) -> bytes:
 
 
 def names_shown(signer: Signer, hidden: Hidden, to_callee: bool, message: Message) -> Changes:
-    """What a side gets to see of the other one in the names and numbers of a message."""
+    """Return the Call-ID, tag and CSeq changes that hide one party from the other."""
     changes: Changes = {}
     if to_callee and hidden.prefix:
         caller = message.from_tag if message.is_request else message.to_tag
@@ -92,14 +92,14 @@ def names_shown(signer: Signer, hidden: Hidden, to_callee: bool, message: Messag
 
 
 def own_names(signer: Signer, hidden: Hidden, to_callee: bool, message: Message) -> Changes:
-    """The tag of the other side, and the number, if we stand between."""
+    """Return the tag and CSeq changes for B2BUA mode; none in other modes."""
     if not hidden.stands_between:
         return {}
     speaker = TO_CALLER if to_callee else TO_CALLEE
     header, tag = (FROM, message.from_tag) if message.is_request else (TO, message.to_tag)
     changes = retagged(message, header, tag_shown(signer, hidden, speaker, tag))
     shift = hidden.shift(to_callee) if message.is_request else 0
-    if shift > message.cseq:  # lower than its sender's first: out of order (RFC 3261 §12.2.2)
+    if shift > message.cseq:  # below the sender's first CSeq: out of order (RFC 3261 §12.2.2)
         raise BadMessage("CSeq: lower than before", 500)
     return changes | (renumbered(message, -shift) if shift else {})
 
@@ -107,7 +107,7 @@ def own_names(signer: Signer, hidden: Hidden, to_callee: bool, message: Message)
 def from_us(
     signer: Signer, record: DialogRecord, callee: Leg, to_caller: bool, request: bytes
 ) -> bytes:
-    """A request of our own within a call, as `request_within` makes it, with the names shown."""
+    """Translate the tag and CSeq of a server-generated in-dialog request in B2BUA mode."""
     hidden = hidden_with(record, callee) if record.hidden else None
     if hidden is None or not hidden.stands_between:
         return request
@@ -116,7 +116,7 @@ def from_us(
 
 
 def ways_shown(hidden: Hidden, to_callee: bool) -> bytes:
-    """What `names_shown` does to a request, as letters and a number, for `names_meant`."""
+    """Encode what `names_shown` does to a request as flags and CSeq shift, for `names_meant`."""
     ways: bytes = CALL_IDS if to_callee and hidden.prefix else b""
     if hidden.stands_between:
         ways += TAGS + b"%d" % hidden.shift(to_callee)
@@ -124,7 +124,7 @@ def ways_shown(hidden: Hidden, to_callee: bool) -> bytes:
 
 
 def names_meant(signer: Signer, message: Message, ways: bytes) -> Changes:
-    """The same undone: for a message that has come from a side, which was shown that."""
+    """Return the changes that restore the internal Call-ID, tag and CSeq of a received message."""
     changes: Changes = {}
     if holds(ways, TAGS):
         header, tag = (TO, message.to_tag) if message.is_request else (FROM, message.from_tag)
@@ -136,7 +136,7 @@ def names_meant(signer: Signer, message: Message, ways: bytes) -> Changes:
 
 
 def as_meant(signer: Signer, response: Message) -> Message:
-    """An answer to a request of our own, with the names that the call's record has."""
+    """Restore the internal tags in a response to a server-generated request."""
     changes: Changes = {}
     for header, tag in ((FROM, response.from_tag), (TO, response.to_tag)):
         if tag.startswith(BEGINNING):
@@ -145,7 +145,7 @@ def as_meant(signer: Signer, response: Message) -> Message:
 
 
 def retagged(message: Message, header: int, tag: bytes) -> Changes:
-    """From or To with another tag."""
+    """Return the change that sets the tag of a message's From or To header."""
     index = message.first_of(header)
     at = message.from_at
     if header == TO:
@@ -156,13 +156,13 @@ def retagged(message: Message, header: int, tag: bytes) -> Changes:
 
 
 def with_tag(value: bytes, tag: bytes) -> bytes:
-    """The same of any From or To, wherever its tag stands."""
+    """Return a From or To value with its tag replaced, wherever the tag parameter is."""
     params = value.rfind(b">") + 1
     return value[:params] + TAG.sub(lambda found: found[1] + tag, value[params:])
 
 
 def renumbered(message: Message, by: int) -> Changes:
-    """CSeq, and that of an earlier request of its sender which it names, so much higher."""
+    """Return the changes that add `by` to the CSeq and to references to it, such as RAck."""
     method = message.method if message.is_request else message.cseq_method
     changes: Changes = {message.first_of(CSEQ): b"%d %b" % (message.cseq + by, method.encode())}
     if message.is_request and method in NAME_THEIR_OWN:
@@ -170,23 +170,23 @@ def renumbered(message: Message, by: int) -> Changes:
     return changes
 
 
-# -- headers that name a call ---------------------------------------------------------------------
+# -- headers that identify a dialog ---------------------------------------------------------------
 
 
 def call_meant(signer: Signer, value: bytes) -> bytes:
-    """A Replaces, Join or Target-Dialog as it would be if nothing was hidden."""
+    """Restore the internal Call-ID and tags in a Replaces, Join or Target-Dialog value."""
     call_id, semicolon, tags = value.partition(b";")
     own = NAMED.sub(lambda found: found[1] + found[2] + tag_meant(signer, found[3]), tags)
     return call_id_meant(signer, call_id.strip()) + semicolon + own
 
 
 def call_replaced(signer: Signer, replaces: bytes) -> tuple[bytes, bytes, bytes]:
-    """The call that a Replaces names: Call-ID, the tag of who gets it, that of the other side."""
+    """Return the internal Call-ID, to-tag (the receiver's) and from-tag of a Replaces value."""
     return parts_of_name(call_meant(signer, replaces))
 
 
 def call_shown(signer: Signer, hidden: Hidden, to_callee: bool, value: bytes) -> bytes:
-    """The same as one side knows that call."""
+    """Translate a Replaces, Join or Target-Dialog value to the identifiers one party sees."""
     speaker = TO_CALLER if to_callee else TO_CALLEE
 
     def show(found: re.Match[bytes]) -> bytes:
@@ -202,7 +202,7 @@ def call_shown(signer: Signer, hidden: Hidden, to_callee: bool, value: bytes) ->
 
 
 def replaced_tag(request: Message) -> bytes:
-    """The tag of whom an INVITE is for that replaces a call: it may know but our address."""
+    """Return the receiver's tag from Replaces; in B2BUA mode only this identifies the target."""
     for found in NAMED.finditer(request.header(REPLACES) or b""):
         if found[1].lower() in OWN:
             return found[3]

@@ -1,10 +1,10 @@
-"""Another Call-ID for the callee of a hidden call: the caller's own, sealed, so no table knows it.
+"""Call-ID masking for topology hiding: the callee gets the caller's Call-ID, encrypted.
 
-    th.x0Jc9kq…R7b      a prefix, the sealed Call-ID, and three letters
+    th.x0Jc9kq…R7b      a prefix, the encrypted Call-ID, and three letters
 
-The letters are chosen so that the same worker owns both (R3). Calls that the server makes in
-somebody's name have the Call-ID of the one that he is in, and a tag of their own: there are callees
-who take the second for a message of the first, which has ended. So the tag is in it as well.
+No table is needed. The letters make both Call-IDs hash to the same worker (R3). A call that the
+server places on a party's behalf reuses that party's Call-ID with a new tag, and some callees would
+mistake it for the earlier, ended call. The caller's tag is therefore included too.
 """
 
 from __future__ import annotations
@@ -23,18 +23,19 @@ if not cython.compiled:
 
 LETTERS = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789"
 BACK = pow(FNV_PRIME, -1, SHARDS)
-MOST = 128  # of a letter
-BOUND = b"a Call-ID"  # none itself, to which other texts are bound
+MOST = 128  # upper bound of an ASCII character
+BOUND = b"a Call-ID"  # encryption context; differs from any real Call-ID
 
 
 def call_id_shown(signer: Signer, prefix: bytes, call_id: bytes, caller: bytes) -> bytes:
-    """What the callee gets; `caller` is the tag of who calls him.
+    """Return the masked Call-ID that the callee sees; `caller` is the caller's tag.
 
-    That is the caller's without a prefix, or where ours would be too long.
+    The original is returned if there is no prefix or the masked Call-ID would be too long.
     """
     if not prefix:
         return call_id
-    name = call_id + b"\0\0" + caller + b"\0" + prefix  # no tag has so many NULs there
+    # the NULs keep this key distinct from tag keys
+    name = call_id + b"\0\0" + caller + b"\0" + prefix
     made = signer.shown.get(name)
     if made is None:
         texts = [call_id, b"%08x" % hash_call_id(caller)]
@@ -47,10 +48,11 @@ def call_id_shown(signer: Signer, prefix: bytes, call_id: bytes, caller: bytes) 
 
 
 def ending(begun: int, wanted: int) -> bytes:
-    """Three letters that lead the hash of a text on to the shard of another's."""
+    """Return three letters that continue the hash `begun` to the shard of the hash `wanted`."""
     letters = LETTERS
     count = len(LETTERS)
-    before_last = wanted % SHARDS * BACK % SHARDS  # what the last has to make of the hash before it
+    # required hash state before the last multiplication
+    before_last = wanted % SHARDS * BACK % SHARDS
     for i in range(count):
         one = (begun ^ letters[i]) % SHARDS * FNV_PRIME % SHARDS
         for k in range(count):
@@ -61,7 +63,7 @@ def ending(begun: int, wanted: int) -> bytes:
 
 
 def call_id_meant(signer: Signer, call_id: bytes) -> bytes:
-    """The caller's own Call-ID for one that we have shown; any other is what it is."""
+    """Return the original of a masked Call-ID; any other Call-ID is returned unchanged."""
     at = call_id.rfind(b".")
     texts = opened(signer, BOUND, call_id[at + 1 : -3]) if at >= 0 else []
     return texts[0] if texts else call_id

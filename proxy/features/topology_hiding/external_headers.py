@@ -1,4 +1,4 @@
-"""What one side of a hidden call is shown in place of what the other has written."""
+"""Contact masking and message rewriting helpers for topology hiding."""
 
 from __future__ import annotations
 
@@ -13,15 +13,15 @@ from proxy.sip.headers import contact_uri
 from proxy.sip.message import Message
 
 CALL_ID_PREFIX = b"th"
-IS_WORD = re.compile(rb"[\w.!%*+`'~-]{0,32}").fullmatch  # RFC 3261 §25.1, or nothing
-NOBODY = b""  # bound to no call: another call may come by such a Contact
+IS_WORD = re.compile(rb"[\w.!%*+`'~-]{0,32}").fullmatch  # a token (RFC 3261 §25.1) or empty
+NOBODY = b""  # not bound to a Call-ID: another call may use such a Contact
 _draft = Draft()
 
-Changes = dict[int, bytes | None]  # the new values of header lines by their index; None: no line
+Changes = dict[int, bytes | None]  # new header values by line index; None removes the line
 
 
 def contact_shown(signer: Signer, hidden: Hidden, side: bytes, contact: bytes) -> bytes:
-    """The Contact that leads by way of us to `side`, which says that it is at `contact`."""
+    """Return the masked Contact that leads through this server to `contact` of `side`."""
     if hidden.is_tracked:
         return contact_here(hidden, side, contact)
     info = b";thinfo=" + sealed(signer, NOBODY, [side, contact, *hidden.texts()], True)
@@ -29,7 +29,7 @@ def contact_shown(signer: Signer, hidden: Hidden, side: bytes, contact: bytes) -
 
 
 def contacts_shown(signer: Signer, hidden: Hidden, side: bytes, message: Message) -> Changes:
-    """The same for the lines of a message; they go where no later request can follow them."""
+    """Return the changes that mask a message's Contacts, or remove them without our Route."""
     changes: Changes = {}
     for index in lines_of(message, CONTACT):
         contact = contact_uri(message.value(index))
@@ -38,7 +38,7 @@ def contacts_shown(signer: Signer, hidden: Hidden, side: bytes, message: Message
 
 
 def rewritten(message: Message, changes: Changes, lines: bytes = b"") -> bytes:
-    """The message with other values in some header lines, without others, and with more lines."""
+    """Return a message's bytes with `changes` applied and the header `lines` appended."""
     data = message.data
     draft = _draft
     draft.begin()
@@ -59,7 +59,7 @@ def rewritten(message: Message, changes: Changes, lines: bytes = b"") -> bytes:
 
 
 def lines_of(message: Message, header: int) -> list[int]:
-    """The index of each line of a header."""
+    """Return the indexes of all lines of a header."""
     found = []
     index = message.first_of(header)
     while index >= 0:

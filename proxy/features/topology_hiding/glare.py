@@ -1,4 +1,4 @@
-"""INVITEs within a call between whose sides we stand: one at a time (RFC 3261 §14)."""
+"""Re-INVITE glare handling in B2BUA mode: one INVITE at a time (RFC 3261 §14)."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ from proxy.transaction.states import State
 if TYPE_CHECKING:
     from proxy.dialog.dialog import Dialog
 
-Relay = Any  # whose module imports ours
-LATER: Final = b"Retry-After: 5\r\n"  # §14.2 wants up to ten seconds
+Relay = Any  # avoids a circular import
+LATER: Final = b"Retry-After: 5\r\n"  # §14.2 asks for up to ten seconds
 
 
 def answer_for_both(relay: Relay, dialog: Dialog) -> None:
-    """What need not trouble the other side of such a call: Refused has the answer."""
+    """Raise Refused with the response if the B2BUA replies to an in-dialog request itself."""
     if relay.invite:
         check_interval(relay.message)
         take_turn(relay, dialog)
@@ -27,11 +27,11 @@ def answer_for_both(relay: Relay, dialog: Dialog) -> None:
 
 
 def take_turn(relay: Relay, dialog: Dialog) -> None:
-    """Let an INVITE go on if no other is without an answer; Refused says why it may not.
+    """Admit a re-INVITE unless another one is pending; else raise Refused with 491 or 500.
 
-    Its sender gets a 100 as soon as it has gone on, as from a telephone. The record has the key of
-    the last one: whoever takes the place of a dead worker finds nothing there, and lets the sides
-    see to it.
+    The sender gets 100 Trying at once, as from a UA. The dialog record stores the transaction key
+    of the last INVITE. After a worker crash that transaction is gone, and the parties resolve glare
+    themselves.
     """
     worker = relay.worker
     layer = worker.layer

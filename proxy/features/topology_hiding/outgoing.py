@@ -1,7 +1,7 @@
-"""Requests of hidden calls as they go out: they show our Via and Contact alone.
+"""Topology hiding for outgoing requests, which show only this server's Via and Contact.
 
-Until then the proxy sees the message that there would be if nothing was hidden. So routes, records,
-cookies and whatever policies do are the same for all calls.
+Up to this last step the proxy works on the unhidden message, so routing, dialog records, cookies
+and policies behave the same for all calls.
 """
 
 from __future__ import annotations
@@ -46,13 +46,13 @@ if TYPE_CHECKING:
     from proxy.sip.address import Address
 
 
-NEW = b"n"  # the request that sets a dialog up, or belongs to none
+NEW = b"n"  # an initial or out-of-dialog request
 
 
 def build_hidden(relay: Relay, target: Target, branch: bytes, listener: int, breadth: int) -> bytes:
-    """The datagram of one branch as `Relay.build` makes it, without what nobody is to see there.
+    """Build a branch's request like `Relay.build`, then remove the topology information.
 
-    That travels in our Via, and comes back with the answer.
+    The removed data is encrypted into our Via and comes back in the response.
     """
     hidden = relay.hiding
     assert hidden is not None
@@ -63,7 +63,7 @@ def build_hidden(relay: Relay, target: Target, branch: bytes, listener: int, bre
         relay.hiding = hidden
     signer, came, dialog = relay.worker.signer, relay.message, relay.dialog
     from_caller = relay.from_caller
-    side = TO_CALLER if from_caller else TO_CALLEE  # where its answers go
+    side = TO_CALLER if from_caller else TO_CALLEE  # the direction of its responses
     kind = side
     if not message.to_tag and message.method != "CANCEL":
         kind = NEW
@@ -76,7 +76,7 @@ def build_hidden(relay: Relay, target: Target, branch: bytes, listener: int, bre
     to_callee, there = from_caller, hidden
     if message.to_tag and dialog is not None:
         to_callee, there = dialog.from_caller, hidden_there(dialog, hidden)
-    if message.method != "ACK":  # which nobody answers
+    if message.method != "ACK":  # an ACK gets no response
         below = b", ".join([message.value(index) for index in vias[1:]])
         asker = whereabouts(relay) if hidden.is_tracked and kind != NEW else b""
         timer = wanted(came, b"uas") if hidden.has_timers else None
@@ -94,14 +94,14 @@ def build_hidden(relay: Relay, target: Target, branch: bytes, listener: int, bre
 
 
 def hidden_there(dialog: Dialog, hidden: Hidden) -> Hidden:
-    """What is hidden where a request goes on: after a transfer that may be another call."""
+    """Return the hiding state of the outgoing leg, which after a transfer is another dialog."""
     if not get_u32(dialog.payload, AT_FLAGS) & JOINT or dialog.leg < 0:
         return hidden
     return hidden_in(dialog.payload, dialog.leg) or nameless(hidden)
 
 
 def hidden_by(request: Message, hidden: Hidden, relay: Relay) -> Hidden:
-    """What is hidden with a request that has our Record-Route on top."""
+    """Build the hiding state from an initial request that has our Record-Route on top."""
     routes, flags = request.values(RECORD_ROUTE), hidden.flags
     own = 2 if routes and holds(routes[0], b";r2=on") else 1
     if relay.dialog is not None:
@@ -114,7 +114,7 @@ def hidden_by(request: Message, hidden: Hidden, relay: Relay) -> Hidden:
 
 
 def whereabouts(relay: Relay) -> bytes:
-    """Where the sender of a request is from now on, if it is accepted, for the call's record."""
+    """Return the Contact and real address that an INVITE or UPDATE sets if it is accepted."""
     if relay.message.method not in ("INVITE", "UPDATE"):
         return b""
     contact = target_of(relay.message)
@@ -122,7 +122,7 @@ def whereabouts(relay: Relay) -> bytes:
 
 
 def hidden_before(worker: WorkerContext, request: Message) -> Hidden | None:
-    """What was hidden with the INVITE of an ACK or CANCEL, as far as is known; None: nothing."""
+    """Return the hiding state of the INVITE behind an ACK or CANCEL; None if not hidden."""
     key = key_of(request.call_id, request.from_tag)
     dialog = None if worker.dialogs is None else worker.dialogs.open(key)
     known = None
@@ -134,9 +134,9 @@ def hidden_before(worker: WorkerContext, request: Message) -> Hidden | None:
 
 
 def way_back(request: Message, source: Address) -> bytes:
-    """How a callee is reached that was called before anybody knew by which proxies.
+    """Derive the route set to the callee from its request, when none was stored.
 
-    They may say it again; else the last of them knows the way.
+    Record-Route is used if the proxies repeat it; otherwise the previous hop is the route.
     """
     routes = request.values(RECORD_ROUTE)
     if not routes and request.via_count > 1:

@@ -1,6 +1,6 @@
-"""Requests outside a call that name one: to replace a side of it, to join it, or to transfer it.
+"""Topology hiding for Replaces, Join and Target-Dialog in out-of-dialog requests.
 
-Whoever takes a call from another knows it by a name that perhaps only the other has seen.
+The sender may know the dialog by another Call-ID and other tags than the receiver does.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ NAMING: Final = (b"Replaces", b"Target-Dialog", b"Join")
 
 
 def named_by(worker: Any, request: Message, did: bytes) -> Dialog | None:
-    """The tracked call with this did that a request names, with one of the tags there."""
+    """Return the dialog with this `did` that Replaces, Join or Target-Dialog refers to."""
     for index in naming_lines(request):
         call_id, _, named = call_meant(worker.signer, request.value(index)).partition(b";")
         tags = [found[3] for found in NAMED.finditer(named)]
@@ -40,7 +40,7 @@ def named_by(worker: Any, request: Message, did: bytes) -> Dialog | None:
 def renamed_calls(
     signer: Signer, request: Message, hidden: Hidden, to_callee: bool
 ) -> dict[int, bytes | None]:
-    """The lines that name a call, as the receiver knows it."""
+    """Return the changes that translate a request's dialog references for its receiver."""
     changes: dict[int, bytes | None] = {}
     for index in naming_lines(request):
         written = request.value(index)
@@ -51,9 +51,9 @@ def renamed_calls(
 
 
 def replacing_there(worker: Any, request: Message) -> Message | None:
-    """An INVITE that names the call that it replaces as its receiver knows that.
+    """Return an INVITE with its Replaces header translated for the receiver.
 
-    None where it does, or no record knows the call.
+    Return None if the header needs no change.
     """
     if worker.dialogs is None:
         return None
@@ -72,5 +72,5 @@ def replacing_there(worker: Any, request: Message) -> Message | None:
 
 
 def naming_lines(request: Message) -> list[int]:
-    """The index of each line that names a call."""
+    """Return the indexes of all Replaces, Target-Dialog and Join lines."""
     return [index for name in NAMING for index in request.lines_named(name)]

@@ -1,6 +1,6 @@
-"""Requests to a Contact that we have shown in a hidden call: what was hidden is put back.
+"""Topology hiding for incoming requests: restores those sent to a masked Contact.
 
-What follows sees the message that there would be if nothing was hidden (outgoing.py).
+All later processing sees the request as it would be without topology hiding.
 """
 
 from __future__ import annotations
@@ -50,9 +50,9 @@ if TYPE_CHECKING:
 
 
 def uncovered(worker: WorkerContext, request: Message) -> tuple[Message, Hidden | None] | None:
-    """A request to a Contact that we have shown as it would be if nothing was hidden; else None.
+    """Undo topology hiding on a request to a masked Contact; return None for other requests.
 
-    With what is hidden, if it is one within a call.
+    The result is the restored request and, for an in-dialog request, its hiding state.
     """
     signer = worker.signer
     party = party_of(signer, request.to_tag or replaced_tag(request))
@@ -71,7 +71,7 @@ def uncovered(worker: WorkerContext, request: Message) -> tuple[Message, Hidden 
     if found is not None:
         meant = as_sent(signer, request, ways_shown(found[1], from_callee))
         return restored(signer, meant, side, found[0], found[1])
-    # A call that has come back to us may have a Call-ID of ours for its own.
+    # In a spiral, the internal Call-ID may itself be a masked one.
     for names in (ways + CALL_IDS, ways) if from_callee else (ways,):
         meant = as_sent(signer, request, names)
         found = in_record(worker, meant, did, side)
@@ -81,18 +81,18 @@ def uncovered(worker: WorkerContext, request: Message) -> tuple[Message, Hidden 
 
 
 def replacing(worker: WorkerContext, request: Message) -> tuple[Message, None] | None:
-    """An INVITE that replaces a call by the name that its receiver has for that."""
+    """Return (INVITE with Replaces translated for its receiver, None), or None if unchanged."""
     message = replacing_there(worker, request)
     return None if message is None else (message, None)
 
 
 def is_bare(uri: Uri, hidden: Hidden) -> bool:
-    """Whether it may be our Contact of such a call; the ACK of a failure names who was called."""
+    """Return True if a URI can be our B2BUA Contact; a non-2xx ACK names the callee instead."""
     return not uri.user or holds(hidden.flags, USERS)
 
 
 def as_sent(signer: Signer, request: Message, ways: bytes) -> Message:
-    """A request within a call with the names that its receiver has; `ways` as in `names_meant`."""
+    """Restore an in-dialog request's internal identifiers; `ways` is as in `names_meant`."""
     if not request.to_tag or not ways:
         return request
     return parse(rewritten(request, names_meant(signer, request, ways)))
@@ -101,12 +101,12 @@ def as_sent(signer: Signer, request: Message, ways: bytes) -> Message:
 def restored(
     signer: Signer, request: Message, side: bytes, contact: bytes, hidden: Hidden
 ) -> tuple[Message, Hidden | None]:
-    """A request to one side, at this Contact, with the Route that it would have."""
+    """Rebuild a request with the party's real Contact as Request-URI and the full Route."""
     lines, within = b"", None
     if request.to_tag:
         within = hidden
         changes: Changes = dict.fromkeys(lines_of(request, ROUTE))
-        if request.method == "NOTIFY":  # names a REFER by the number that its sender was shown
+        if request.method == "NOTIFY":  # its Event id is the REFER's external CSeq
             changes |= shifted(request, partial(add, hidden.shift(side == TO_CALLER)))
         lines = b"Route: " + route_to(hidden, side) + b"\r\n"
     else:
@@ -117,7 +117,7 @@ def restored(
 
 
 def in_contact(worker: Any, uri: Uri) -> tuple[bytes, Hidden] | None:
-    """Where a Contact leads that carries all by itself, and what is hidden."""
+    """Decrypt the real Contact and hiding state from a URI's `thinfo` parameter, or None."""
     text = uri.param(b"thinfo")
     texts = opened(worker.signer, NOBODY, text, True) if text else []
     if len(texts) != 2 + HIDDEN_TEXTS or texts[0] != uri.param(b"th"):
@@ -128,7 +128,7 @@ def in_contact(worker: Any, uri: Uri) -> tuple[bytes, Hidden] | None:
 def in_record(
     worker: WorkerContext, request: Message, did: bytes | None, side: bytes
 ) -> tuple[bytes, Hidden] | None:
-    """The same of one whose call has a record."""
+    """Return a party's real Contact and the hiding state from the dialog record, or None."""
     if worker.dialogs is None or not did:
         return None
     dialog = worker.dialogs.find(request, did) if request.to_tag else named_by(worker, request, did)
@@ -136,7 +136,7 @@ def in_record(
         return None
     hidden, is_caller = hidden_in(dialog.payload, dialog.leg), side == TO_CALLER
     if is_caller and request.to_tag and hidden is not None and hidden.is_uncounted():
-        dialog.requested(request)  # requests of our own go on from there
+        dialog.requested(request)  # server-generated requests continue from this CSeq
         dialog.tell(partial(counted, leg=dialog.leg, number=request.cseq))
         hidden = hidden_in(dialog.payload, dialog.leg)
     payload, leg = dialog.payload, dialog.leg
@@ -145,7 +145,7 @@ def in_record(
 
 
 def route_to(hidden: Hidden, side: bytes) -> bytes:
-    """The Route that a side would send if it had seen all."""
+    """Return the Route value that a request to `side` would have without topology hiding."""
     if not hidden.ours:
         raise BadMessage("a hidden Contact without our Route")
     ours, behind = hidden.ours, hidden.to_caller

@@ -1,4 +1,4 @@
-"""Answers to hidden requests: our Via brings back what they lack, and their receiver sees us."""
+"""Topology hiding for responses: restores data from our Via, then hides the responder."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ VIA_TEXTS = 4 + HIDDEN_TEXTS
 
 
 def secrets(worker: Any, response: Message) -> list[bytes] | None:
-    """What our Via of a hidden request has brought back; None where it is another."""
+    """Decrypt the hiding data in a response's top Via; return None if there is none."""
     at = response.via_at
     value = parameter_in(cut(response.data, at[12], at[13]), b";th=")
     texts = opened(worker.signer, response.branch, value, True) if value else []
@@ -52,7 +52,7 @@ def secrets(worker: Any, response: Message) -> list[bytes] | None:
 
 
 def revealed(worker: Any, response: Message) -> Message:
-    """The answer that there would be if nothing was hidden; any other as it is."""
+    """Undo topology hiding on a received response; other responses are returned unchanged."""
     found = secrets(worker, response)
     if found is None:
         return response
@@ -70,9 +70,9 @@ def revealed(worker: Any, response: Message) -> Message:
 def concealed(
     worker: Any, response: Message, datagram: bytes, dialog: Dialog | None = None
 ) -> bytes:
-    """A revealed answer as it goes up, `datagram`, without what its receiver is not to see.
+    """Apply topology hiding to `datagram`, the upstream form of the unhidden `response`.
 
-    `dialog` is its call, where somebody has that at hand.
+    `dialog` is the response's dialog, if it is already open.
     """
     found = secrets(worker, response)
     if found is None:
@@ -94,7 +94,7 @@ def concealed(
                 keep(worker.signer, response, hidden, dialog)
         side = TO_CALLER if kind == TO_CALLEE else TO_CALLEE
         changes |= contacts_shown(worker.signer, hidden, side, message)
-        # after a transfer it may be the call of who answers alone that has a session with us
+        # after a transfer, only the responder's leg may have a session timer
         has_timers = hidden.has_timers or (hidden.is_tracked and holds(found[0], TAGS))
         if has_timers and message.status >= 200 and message.cseq_method in REFRESHING:
             timed, lines = answer_timed(worker, dialog, message, found[3], kind != TO_CALLEE)
@@ -103,7 +103,7 @@ def concealed(
 
 
 def dialog_of(worker: Any, response: Message, hidden: Hidden, is_new: bool) -> Dialog | None:
-    """The call that an answer belongs to, if there is a record of it."""
+    """Return the tracked dialog that a response belongs to, or None."""
     if worker.dialogs is None:
         return None
     if is_new:
@@ -111,14 +111,14 @@ def dialog_of(worker: Any, response: Message, hidden: Hidden, is_new: bool) -> D
         found: Dialog | None = worker.dialogs.of_invite(response, below.branch, hidden.did())
     else:
         found = worker.dialogs.find(response, hidden.did())
-        if found is None:  # it may have been asked in a joined call, in which nothing is hidden
+        if found is None:  # the request may come from a bridged leg without hiding
             asking = worker.dialogs.find(response)
             found = asking if asking is not None and is_joint(asking.payload) else None
     return found
 
 
 def refresh(worker: Any, response: Message) -> None:
-    """The sender of a request that nobody here has seen may have moved: let the record know."""
+    """Apply the target refresh of a request that this worker never saw, from its 2xx."""
     found = secrets(worker, response) if 200 <= response.status < 300 else None
     if found is not None and found[2]:
         dialog = dialog_of(worker, response, Hidden(*found[4:]), is_new=False)
@@ -128,7 +128,7 @@ def refresh(worker: Any, response: Message) -> None:
 
 
 def with_callee(hidden: Hidden, routes: list[bytes]) -> Hidden:
-    """What is hidden, now that the callee has said how it is reached."""
+    """Return the hiding state with the callee's route set from a response's Record-Route."""
     if len(routes) == 1:
         return Hidden(hidden.flags, hidden.prefix, routes[0], hidden.to_caller, b"")
     end = len(routes) - len(split_commas(hidden.to_caller))
@@ -140,14 +140,14 @@ def with_callee(hidden: Hidden, routes: list[bytes]) -> Hidden:
 
 
 def keep(signer: Signer, response: Message, hidden: Hidden, dialog: Dialog) -> None:
-    """Note in the call's record by which Route of ours this callee is reached."""
+    """Store a callee's hiding state (route set and masked Call-ID) in the dialog record."""
     shown = call_id_shown(signer, hidden.prefix, response.call_id, response.from_tag)
     call_id = b"" if shown == response.call_id else shown
     dialog.tell(partial(noted, tag=response.to_tag, hidden=hidden, call_id=call_id))
 
 
 def answer_shown(relay: Relay, answer: bytes) -> bytes:
-    """An answer of our own to a hidden request, with the names that its sender knows."""
+    """Translate a local response to a hidden in-dialog request to its sender's identifiers."""
     hidden = relay.hiding
     if hidden is None or not hidden.prefix or not relay.message.to_tag:
         return answer

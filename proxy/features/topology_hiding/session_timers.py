@@ -1,8 +1,7 @@
-"""Session timers of calls between whose sides we stand: what each side is told (RFC 4028).
+"""Session timers (RFC 4028) in B2BUA mode, negotiated separately on each leg.
 
-Towards either side we are the other end of its session. Who wants a timer gets one; who has none is
-asked for nothing. Whoever the sides leave it to refreshes the session: they by whatever they send,
-we by requests of our own (dialog/session_timers.py says when).
+A party that asks for a timer gets one; none is imposed on a party without. The negotiated refresher
+refreshes the session: a party with any re-INVITE or UPDATE, the server with its own requests.
 """
 
 from __future__ import annotations
@@ -35,14 +34,17 @@ from proxy.sip.header_ids import (
 from proxy.sip.headers import parse_expires, split_commas
 from proxy.sip.message import Message
 
-Relay = Any  # whose module imports ours
+Relay = Any  # avoids a circular import
 LEAST_S: Final = 90  # §5
 OPTION: Final = b"timer"
 REFRESHING: Final = ("INVITE", "UPDATE")
 
 
 def wanted(message: Message, by_us: bytes) -> SessionTimer | None:
-    """The timer that a side wants; `by_us` is what its `refresher` says if that is for us to do."""
+    """Parse a message's Session-Expires, or return None.
+
+    `by_us` is the `refresher` value that makes this server the refresher.
+    """
     seconds, _, params = (message.header(SESSION_EXPIRES) or b"").partition(b";")
     if not seconds.strip().isdigit():
         return None
@@ -50,13 +52,14 @@ def wanted(message: Message, by_us: bytes) -> SessionTimer | None:
     options = [value.lower() for value in message.values(SUPPORTED)]
     knows = not message.is_request or OPTION in options
     way = b"UPDATE" if b"UPDATE" in message.values(ALLOW) else b"INVITE"
-    least = 0 if message.is_request else LEAST_S  # a request is refused for less; no answer can be
+    # a shorter request gets 422; a response cannot be rejected
+    least = 0 if message.is_request else LEAST_S
     interval = max(parse_expires(seconds.strip()), least)
     return SessionTimer(interval, 0, way if refresher == by_us or not knows else b"")
 
 
 def without_timer(message: Message) -> Changes:
-    """What the other side has said of its own session goes."""
+    """Return the changes that remove all session timer headers and option tags."""
     changes: Changes = {}
     for header in (SESSION_EXPIRES, MIN_SE):
         changes |= dict.fromkeys(lines_of(message, header))
@@ -73,8 +76,8 @@ def without_timer(message: Message) -> Changes:
 def request_timed(
     request: Message, dialog: Dialog | None, there: Hidden, to_callee: bool
 ) -> tuple[Changes, bytes]:
-    """What a request that refreshes a session says of that of its receiver."""
-    if not there.has_timers:  # nobody would refresh it
+    """Return the changes and new lines that give a refresh its receiver's session timer."""
+    if not there.has_timers:  # that leg has no refresher
         return without_timer(request), b""
     timers = {} if dialog is None else timers_in(later_field(dialog.payload, b"timers"))
     timer = timers.get(not to_callee)
@@ -83,22 +86,22 @@ def request_timed(
 
 
 def own_lines(record: DialogRecord, to_caller: bool) -> bytes:
-    """What a re-INVITE of our own says, for one without a word of it ends the timer (§7.2)."""
+    """Return the timer headers for a server re-INVITE; without them the timer ends (§7.2)."""
     timer = timers_of(record).get(to_caller)
     return b"" if timer is None else b"Supported: timer\r\n" + timer.line(b"uac", b"uas")
 
 
 def check_interval(request: Message) -> None:
-    """Refused for a session that would have to be refreshed all the time (§9)."""
+    """Raise Refused with 422 if Session-Expires is below the minimum (§9)."""
     timer = wanted(request, b"uas")
     if timer is not None and timer.seconds < LEAST_S:
         raise Refused("Session Interval Too Small", 422, b"Min-SE: %d\r\n" % LEAST_S)
 
 
 def refresh_answered(relay: Relay, dialog: Dialog) -> None:
-    """Answer an UPDATE that does nothing but refresh its sender's session: Refused has the answer.
+    """Reply locally (raise Refused with 200) to an UPDATE that only refreshes the session.
 
-    The other side need not know the method, and has a session of its own.
+    The other party may not support UPDATE, and has its own session timer.
     """
     request, timer = relay.message, wanted(relay.message, b"uas")
     names_somebody = request.has(P_ASSERTED_IDENTITY) or request.has(REMOTE_PARTY_ID)
@@ -112,18 +115,21 @@ def refresh_answered(relay: Relay, dialog: Dialog) -> None:
     raise Refused("OK", 200, granted(timer))
 
 
-# -- answers --------------------------------------------------------------------------------------
+# -- responses ------------------------------------------------------------------------------------
 
 
 def granted(timer: SessionTimer) -> bytes:
-    """What a 2xx says to who has asked for a timer."""
+    """Return the session timer header lines for a 2xx to the party that asked for a timer."""
     return timer.line(b"uas", b"uac") + (b"" if timer.method else b"Require: timer\r\n")
 
 
 def answer_timed(
     worker: Any, dialog: Dialog | None, answer: Message, asked: bytes, by_caller: bool
 ) -> tuple[Changes, bytes]:
-    """What a 2xx says to who has asked; `asked` is what our Via has brought back of that."""
+    """Store both legs' timers from a 2xx, and return its header changes and new lines.
+
+    `asked` is the requested timer, as carried in our Via.
+    """
     asking, answering = timer_from(asked) if asked else None, wanted(answer, b"uac")
     joint = None if dialog is None else joint_in(dialog.payload)
     if dialog is not None and joint is None:
@@ -137,7 +143,7 @@ def answer_timed(
 
 
 def own_answered(worker: Any, dialog: Dialog, to_caller: bool, answer: Message) -> None:
-    """The 2xx to a re-INVITE of our own: a session counts from here, whoever refreshes it."""
+    """Restart a leg's session timer on the 2xx to a server-generated re-INVITE."""
     timer, said = timers_of(dialog.record()).get(to_caller), wanted(answer, b"uac")
     if timer is not None:
         ours = timer if said is None else timer._replace(seconds=said.seconds)
@@ -145,14 +151,14 @@ def own_answered(worker: Any, dialog: Dialog, to_caller: bool, answer: Message) 
 
 
 def note_own(worker: Any, dialog: Dialog | None, timer: SessionTimer | None) -> None:
-    """Keep the timer of who is in a call with an open end; the other side has it in its own."""
+    """Store the session timer of a bridged leg's party; the other leg stores its own."""
     joint = None if dialog is None else joint_in(dialog.payload)
     if dialog is not None and joint is not None and is_between(dialog.payload):
         note(worker, dialog, {not joint.is_caller: timer})
 
 
 def note(worker: Any, dialog: Dialog, sides: dict[bool, SessionTimer | None]) -> None:
-    """Keep the timers of who has sent a request and who has answered it; None: it wants none."""
+    """Store session timers in the dialog, keyed by "is caller"; None removes a timer."""
 
     def edit(record: DialogRecord) -> bool:
         timers = timers_in(record.timers)
@@ -171,9 +177,9 @@ def note(worker: Any, dialog: Dialog, sides: dict[bool, SessionTimer | None]) ->
 
 
 def note_told(dialog: Dialog, end: End, text: bytes) -> None:
-    """Keep a description that a side has from us or from another call: a refresh repeats it.
+    """Store the SDP last sent to a bridged party, which a session refresh repeats (§7.4).
 
-    It stands where that of its other side would (§7.4).
+    It is stored in the opposite party's SDP field.
     """
     kept = text if len(text) <= DIALOG_SDP_BYTES else b""
 

@@ -1,1 +1,1 @@
-"""Requests that we send ourselves (RFC 3261 §8.1)."""
+"""Locally generated requests, for which the server is the UAC (RFC 3261 §8.1)."""

@@ -1,8 +1,8 @@
-"""What a worker does in its dialogs unasked: it ends them with BYEs, and pings their sides.
+"""In-dialog requests that the server generates: BYEs, keepalive pings and session refreshes.
 
-Everything stands in the record before it is done: that an end is wanted, that it has come, which
-BYEs are open and under which numbers. So whoever looks at a dialog after a death goes on where the
-dead one stopped, and what is sent twice is a retransmission to its receiver.
+Each step is written to the dialog record before it is taken: the requested end, the end itself, the
+pending BYEs and their CSeq numbers. After a crash another worker continues from the record, and the
+receiver sees any duplicate as a retransmission.
 """
 
 from __future__ import annotations
@@ -49,13 +49,13 @@ from proxy.sip.message import Message, parse
 from proxy.transaction.layer import Transaction
 from proxy.transaction.timers import Timed
 
-END_HEADERS = b"end_headers"  # the variable with header lines for the BYEs of an operator's end
+END_HEADERS = b"end_headers"  # dialog variable with extra headers for operator-requested BYEs
 DEAD = frozenset({408, 481})
 UNKNOWN = 481
 SUCCESS = 200
 SOON_S = 0.1
 PENDING = 491
-CROSSED = frozenset({PENDING, 500})  # RFC 3261 §14.2
+CROSSED = frozenset({PENDING, 500})  # glare, RFC 3261 §14.2
 AGAIN_S = 5
 CODE_OF_CANCELLED = 487
 PING_ENDS = {
@@ -63,12 +63,12 @@ PING_ENDS = {
     "UPDATE": EndReason.PING_TIMEOUT,
     "INVITE": EndReason.REINVITE_PING_TIMEOUT,
 }
-Hear = Callable[[Message], bool]  # True: whoever hears it will see to its ACK
+Hear = Callable[[Message], bool]  # returns True if the handler sends the ACK itself
 BYES = ((at.BYE_TO_CALLEE, False), (at.BYE_TO_CALLER, True))
 
 
 class OwnRequests:
-    """The dialogs of one worker's Call-IDs, looked at when they are due."""
+    """Sender of server-generated in-dialog requests for the dialogs that one worker owns."""
 
     def __init__(self, worker: WorkerContext, tracker: Tracker) -> None:
         self.worker = worker
@@ -77,12 +77,12 @@ class OwnRequests:
 
     @property
     def joints(self) -> Any:
-        """Who sees to calls whose ends are moved (proxy/features/b2bua)."""
+        """The manager of bridged (transferred or parked) calls; None without dialog tracking."""
         calls = self.worker.features.get(CallTracker)
         return None if calls is None else calls.joints
 
     def look(self, key: bytes) -> None:
-        """Do what is due in the dialogs under `key`: another process says that something is."""
+        """Run the due actions of the dialog under `key`, at another process's request."""
         dialog = self._open(key)
         if dialog is None:
             return
@@ -107,16 +107,16 @@ class OwnRequests:
             self._ping(dialog, pings_due(record, self.worker.wall, self.intervals))
 
     def _open(self, key: bytes) -> Dialog | None:
-        """The dialogs under a key if it is for this node to do anything about them."""
+        """Open the dialog under `key`; return None unless this node is active for it."""
         dialog = self.tracker.open(key)
         if dialog is None or not self.tracker.store.acts(dialog.payload):
             return None
         return dialog
 
-    # -- the end ------------------------------------------------------------------------------
+    # -- termination --------------------------------------------------------------------------
 
     def end(self, dialog: Dialog, reason: EndReason) -> None:
-        """End the dialogs: BYE both sides of a call, CANCEL one that is being set up."""
+        """End a call: send BYE to both parties, or cancel it if it is not yet answered."""
         if dialog.state in (DialogState.UNCONFIRMED, DialogState.EARLY):
             dialog.end(DialogEvent.TERMINATE, reason, CODE_OF_CANCELLED)
             self._cancel(dialog.key)
@@ -132,14 +132,14 @@ class OwnRequests:
                 self.joints.ended(dialog, reason)
 
     def _cancel(self, key: bytes) -> None:
-        """Cancel the INVITE that is setting up the dialogs, if it was received here."""
+        """Cancel the dialog's initial INVITE if this worker received it."""
         for invite in invites_of(self.worker, key):
             invite.cancel(b"", self.worker.now)
 
     def _send_byes(self, record: DialogRecord) -> None:
-        """Send every BYE that is open and not under way."""
+        """Send every pending BYE that is not already in flight."""
         headers = record.variables.get(END_HEADERS, b"")
-        if not HEADER_LINES.fullmatch(headers):  # a peer may have said anything
+        if not HEADER_LINES.fullmatch(headers):  # the value may come from a cluster peer
             headers = b""
         for leg in record.callees:
             for bit, to_caller in BYES:
@@ -149,7 +149,7 @@ class OwnRequests:
                     self.send(record, leg, to_caller, "BYE", number, report, Content(headers))
 
     def _bye_answered(self, key: bytes, tag: bytes, bit: int, status: int) -> None:
-        """A BYE is over; one that found no way is tried again when the dialog is next due."""
+        """Mark a BYE as done; an unsendable BYE is retried when the dialog is next due."""
         dialog = self._open(key) if status != UNREACHABLE else None
         if dialog is not None and not dialog.is_live:
             now, intervals = self.worker.wall, self.intervals
@@ -158,7 +158,7 @@ class OwnRequests:
     # -- pings --------------------------------------------------------------------------------
 
     def _ping(self, dialog: Dialog, pings: list[Ping]) -> None:
-        """Ask the sides whose turn it is, and say when the next turn is."""
+        """Send the due keepalive pings and schedule the next ones."""
         taken: list[tuple[Ping, bytes, int]] = []
 
         def take(record: DialogRecord) -> bool:
@@ -186,10 +186,11 @@ class OwnRequests:
                 self._send_ping(record, leg, ping, number, since)
 
     def _keep_session(self, dialog: Dialog, pings: list[Ping]) -> None:
-        """Refresh the sessions in a transfer, for the new party may ring for minutes.
+        """Refresh session timers during a transfer, because the target may ring for minutes.
 
-        A re-INVITE would cross those of the transfer, or undo them: who is moved gets his as a step
-        of it (joints/renewal.py), and who has asked for it only while he is asked nothing else.
+        A re-INVITE would collide with those of the transfer or undo them. So the transferee's
+        re-INVITE is a step of the transfer, and the transferor gets one only while no other is
+        pending.
         """
         plan = plan_in(dialog.payload)
         if plan is None or not pings:
@@ -210,13 +211,14 @@ class OwnRequests:
         headers = sdp = b""
         if method != "OPTIONS" and timer is not None:
             headers = b"Supported: timer\r\n" + timer.line(b"uac", b"uas")
-        # Of joined calls only those with sessions know what a side has heard since (`note_told`).
+        # In bridged calls the last SDP is known only for legs with a session timer (`note_told`).
         if method == "INVITE" and (timer is not None or not record.joined):
-            if record.joined and self.joints.is_being_moved(record.key):  # it would undo that
+            if record.joined and self.joints.is_being_moved(record.key):  # would undo the transfer
                 self._refreshed(record.key, ping.to_caller, ignore, PENDING)
                 return
             sdp = leg.sdp if ping.to_caller else record.caller.sdp
-        if method == "INVITE" and not sdp:  # it would ask for an offer that nobody wants
+        # a re-INVITE without SDP would solicit an unwanted offer
+        if method == "INVITE" and not sdp:
             method = "UPDATE" if headers else "OPTIONS"
         content = Content(headers, sdp)
         self.worker.counters.add(DIALOG_PINGS, 1)
@@ -231,7 +233,7 @@ class OwnRequests:
     def _refreshed(
         self, key: bytes, to_caller: bool, report: Callable[[int], None], status: int
     ) -> None:
-        """A session of one side has its refresh, unless that has crossed a request of that side."""
+        """Handle a session refresh's result: after glare (491 or 500), schedule a retry."""
         dialog = self._open(key) if status in CROSSED else None
 
         def again(record: DialogRecord) -> bool:
@@ -246,10 +248,11 @@ class OwnRequests:
     def _pinged(
         self, key: bytes, to_caller: bool, reason: EndReason, since: int, status: int
     ) -> None:
-        """A ping was answered, or not at all.
+        """Handle a ping's result: end the call on 408 or 481.
 
-        If the tag, and with it the address, was elsewhere meanwhile, the answer went there, and
-        silence says nothing. A call goes on without somebody who has transferred it.
+        The result is ignored if the sharing tag, and with it the virtual IP, was on another node
+        meanwhile, because the response went there. If the failed party is a transferor, the call
+        continues without it.
         """
         dialog = self._open(key) if status in DEAD else None
         if dialog is None or not dialog.is_live or not is_there(dialog.record(), to_caller):
@@ -263,10 +266,10 @@ class OwnRequests:
             self.end(dialog, reason)
 
     def ask(self, key: bytes, to_caller: bool = False) -> None:
-        """Find out whether a call is still up that may have ended unheard by any of our nodes.
+        """Check with OPTIONS whether a call is still up, in case all nodes missed its BYE.
 
-        The callee is asked, and if it knows of no call, the caller: there are gateways that say so
-        while people talk.
+        The callee is probed first. After a 481 the caller is probed too, because some gateways send
+        481 for a live call.
         """
         dialog = self._open(key)
         if dialog is None or dialog.state not in (DialogState.CONFIRMED_NA, DialogState.CONFIRMED):
@@ -312,10 +315,10 @@ class OwnRequests:
         login: Login | None = None,
         hear: Hear | None = None,
     ) -> None:
-        """One request within a dialog, unless this very one is under way.
+        """Send an in-dialog request, unless the same request is already in flight.
 
-        `hear` gets the final response, with the record's tags and number, before `report` gets its
-        status.
+        `hear` receives the final response, with the tags and CSeq of the dialog record, before
+        `report` receives its status.
         """
         if not to_caller and is_own_leg(record, leg):
 
@@ -323,7 +326,8 @@ class OwnRequests:
                 self.joints.own_side.hear(record, leg, method, number, content.body, hear)
                 report(SUCCESS)
 
-            if method == "BYE":  # until what was sent before it has left, others may go on with it
+            # deferred, so another worker can resume until earlier messages are sent
+            if method == "BYE":
                 self.worker.layer.timers.start(self.worker.now, SOON_S, Once(heard), 0)
             else:
                 heard()
@@ -371,9 +375,9 @@ class OwnRequests:
         response: Message,
         client: Transaction,
     ) -> bool:
-        """Send a request once more, to a gateway that wants our login; False: that is no use.
+        """Resend a challenged request with trunk credentials; return False if it is not resent.
 
-        An OPTIONS has done all it can: who asks is alive.
+        An OPTIONS ping is not resent, because the challenge already shows that the peer is up.
         """
         gateways, dialog = self.worker.features.get(Gateways), self._open(key)
         if gateways is None or dialog is None or method == "OPTIONS":
@@ -406,31 +410,31 @@ class OwnRequests:
 
 
 class Once(Timed):
-    """Goes on when a request is answered, or after a while."""
+    """A one-shot callback that runs on a request's result or on a timer, whichever is first."""
 
     def __init__(self, then: Callable[[], None] | None) -> None:
         self.then = then
 
     def report(self, status: int) -> None:
-        """It has been answered, or never will be."""
+        """Run the callback if it has not run yet."""
         then, self.then = self.then, None
         if then is not None:
             then()
 
     def fire(self, timer: int, now: float) -> None:
-        """Nobody has answered so far."""
+        """Run the callback because the timer expired."""
         self.report(0)
 
 
 class RequestWithin(ClientRequest):
-    """A request within a call, whose receiver may want to know more first."""
+    """A server-generated in-dialog request that can respond to a digest challenge."""
 
     log_in: Callable[[Message, Transaction], bool]
     hear: Hear | None
-    number: int  # its CSeq in the record; a side that has a call of its own with us sees another
+    number: int  # CSeq in the dialog record; a B2BUA leg sees a different one
 
     def response_received(self, client: Transaction, response: Message, now: float) -> None:
-        """A response; another request takes the place of one that is to have a login."""
+        """Handle a response; after a challenge, a request with credentials replaces this one."""
         is_asked = response.status in CHALLENGED and not self.finished
         if is_asked and self.log_in(response, client):
             self.finished = True
@@ -447,12 +451,12 @@ class RequestWithin(ClientRequest):
 
 
 def name_of(end: End, method: str, number: int) -> bytes:
-    """What the branch of a request of ours to one side is made of."""
+    """Return the string from which the Via branch of an in-dialog request is derived."""
     return b"%b %b %d %b %d" % (end.key, end.tag, end.is_caller, method.encode(), number)
 
 
 def way_now(worker: WorkerContext, record: DialogRecord, leg: Leg, to_caller: bool) -> Way:
-    """How a request gets to one side, by the connection that it has now; BadMessage: not at all."""
+    """Return the route to one party over its current connection, or raise BadMessage."""
     side = record.caller if to_caller else leg
     aor = record.from_uri if to_caller else record.to_uri
     side.reached = reached_now(worker, aor, side.contact, side.reached)
@@ -460,19 +464,19 @@ def way_now(worker: WorkerContext, record: DialogRecord, leg: Leg, to_caller: bo
 
 
 def invites_of(worker: WorkerContext, key: bytes) -> list[ServerRequest]:
-    """The INVITE that is setting up the dialogs under a key, if it was received here."""
+    """Return the initial INVITEs of the dialog under `key` that this worker received."""
     users = [server.user for server in worker.layer.servers.of("INVITE")]
     return [each for each in users if isinstance(each, ServerRequest) and sets_up(each, key)]
 
 
 def sets_up(incoming: ServerRequest, key: bytes) -> bool:
-    """Whether a request is the INVITE that a record was made for."""
+    """Return True if a request is the initial INVITE of the dialog under `key`."""
     dialog = incoming.relaying.dialog
     return dialog is not None and dialog.key == key and not incoming.message.to_tag
 
 
 def plan_byes(record: DialogRecord, reason: EndReason, now: int) -> bool:
-    """Note in the record of a live call which BYEs its end will need; False if that is there."""
+    """Mark the BYEs needed to end a live call in its record; return False if unchanged."""
     if record.state == DialogState.DELETED:
         return False
     planned = False
@@ -494,7 +498,7 @@ def plan_byes(record: DialogRecord, reason: EndReason, now: int) -> bool:
 
 
 def settle_bye(record: DialogRecord, tag: bytes, bit: int, now: int, intervals: Intervals) -> bool:
-    """Note in the record that one BYE is over."""
+    """Clear one pending BYE in the dialog record; return False if it was not pending."""
     leg = record.callee(tag)
     if leg is None or not leg.flags & bit:
         return False

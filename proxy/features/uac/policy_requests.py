@@ -1,7 +1,8 @@
-"""Requests that a policy sends of its own, outside calls: a MESSAGE, a NOTIFY, an OPTIONS.
+"""Out-of-dialog requests that a policy generates, such as MESSAGE, NOTIFY or OPTIONS.
 
-A user of ours gets one on all phones. Branch, Call-ID and tag follow from what has caused the
-request: when a worker dies and the caller repeats his own, the phones see a retransmission (R4).
+A request for a local user goes to all registered contacts. Branch, Call-ID and tag are derived from
+the triggering request, so if a worker crashes and that request is retransmitted, the phones see a
+retransmission too (R4).
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ from proxy.sip.message import Message
 from proxy.sip.uri import parse_uri
 from proxy.transaction.layer import Transaction
 
-# What sets up, changes or ends calls: who makes such is a B2BUA.
+# Methods that set up, modify or end calls; only a B2BUA may generate them.
 OF_CALLS: Final = frozenset({"INVITE", "ACK", "CANCEL", "BYE", "PRACK", "UPDATE"})
 NO_PHONE: Final = 480
 _METHOD: Final = re.compile(r"[A-Z]+")
@@ -41,24 +42,27 @@ _TYPED: Final = re.compile(rb"^(?:Content-Type|c)[ \t]*:", re.IGNORECASE | re.MU
 
 
 class Wanted(NamedTuple):
-    """A request as the policy describes it."""
+    """The description of a request that the policy wants to send."""
 
     method: str
     uri: bytes
-    caller: bytes  # a URI
+    caller: bytes  # the From URI
     headers: bytes  # whole lines
     body: bytes
 
 
 class Answer(NamedTuple):
-    """What came of it: the best final status, and the response, None where nobody has said it."""
+    """The best final status of a sent request; `response` is None if none was received."""
 
     status: int
     response: Message | None = None
 
 
 def checked(wanted: Wanted) -> Wanted:
-    """The same; ValueError for what no policy may send, BadMessage for a URI that is none."""
+    """Validate and return a request description.
+
+    Raises ValueError for a request that a policy may not send, and BadMessage for an invalid URI.
+    """
     if not _METHOD.fullmatch(wanted.method) or wanted.method in OF_CALLS:
         raise ValueError(f"a policy sends no {wanted.method} of its own")
     if wanted.headers and not HEADER_LINES.fullmatch(wanted.headers):
@@ -74,7 +78,7 @@ def checked(wanted: Wanted) -> Wanted:
 
 
 class Sending(Pending):
-    """One request, on its way to one place or to all phones of a user."""
+    """An awaitable policy-generated request to one URI or to all contacts of a local user."""
 
     def __init__(self, worker: WorkerContext, wanted: Wanted, cause: bytes) -> None:
         super().__init__()
@@ -84,7 +88,7 @@ class Sending(Pending):
         number = 0
         self.call_id = self._named(b"call " + cause)
         owns = worker.features[Toolbox].owns
-        while not owns(self.call_id):  # else the answers would go to another worker
+        while not owns(self.call_id):  # the responses must reach this worker
             number += 1
             self.call_id = self._named(b"call %d %b" % (number, cause))
         self.under_way_to = 0
@@ -92,19 +96,19 @@ class Sending(Pending):
 
     @property
     def from_home(self) -> bool:
-        """As a request says it to `Homes.reach`: no other home of ours has sent this."""
+        """Always False: no other home node sent this request (interface of `Homes.reach`)."""
         return False
 
     @property
     def message(self) -> Sending:
-        """What `Homes.reach` looks at, which is Call-ID and tag."""
+        """This object, which provides the Call-ID and From tag that `Homes.reach` reads."""
         return self
 
     def _named(self, what: bytes) -> bytes:
         return self.worker.signer.own_branch(what)[len(BRANCH_COOKIE) :]
 
     def send(self) -> None:
-        """Send it to everybody who is to get it."""
+        """Send the request to all of its targets."""
         targets = self._targets()
         self.under_way_to = len(targets)
         if not targets:
@@ -120,7 +124,7 @@ class Sending(Pending):
             copy.send_to(next_hop_of(target), target.socket)
 
     def _targets(self) -> list[Target]:
-        """The phones of a user of ours, else the URI itself."""
+        """Return the registered contacts of a local user, else the URI itself."""
         worker, uri = self.worker, parse_uri(self.wanted.uri)
         is_user = worker.registrar.rules.domains.serves(uri.host) and not uri.port
         if not is_user and not worker.identity.is_ours(uri):
@@ -151,7 +155,7 @@ class Sending(Pending):
         return b"".join(lines)
 
     def answered(self, answer: Answer) -> None:
-        """By one of them: the first who takes it decides, else the first who says most."""
+        """Handle one branch's result: the first 2xx wins, else the first most informative one."""
         self.under_way_to -= 1
         if self.best.response is None or weight_of(answer) > weight_of(self.best):
             self.best = answer
@@ -159,7 +163,7 @@ class Sending(Pending):
             self.finish(self.best)
 
     def outcome(self) -> Answer:
-        """What `await` gives."""
+        """Return the result of awaiting the request; 408 if it timed out."""
         return Answer(UNANSWERED) if self.result is LATE else self.result
 
 
@@ -167,7 +171,7 @@ PLAIN: Final = b"Content-Type: text/plain\r\n"
 
 
 class Copy(ClientRequest):
-    """The request to one place, which keeps the response."""
+    """One branch of a policy-generated request, which stores its final response."""
 
     def __init__(
         self, worker: WorkerContext, method: str, name: bytes, build: Build, sending: Sending
@@ -177,18 +181,18 @@ class Copy(ClientRequest):
         self.response: Message | None = None
 
     def response_received(self, client: Transaction, response: Message, now: float) -> None:
-        """A response."""
+        """Store the final response, then handle it as usual."""
         if response.status >= 200 and not self.finished:
             self.response = response
         super().response_received(client, response, now)
 
     def tell(self, status: int) -> None:
-        """It is over."""
+        """Report this branch's final status and response to its `Sending`."""
         self.sending.answered(Answer(status, self.response))
 
 
 def weight_of(answer: Answer) -> int:
-    """How much an answer says: silence least, then that nobody is there, a refusal, a 2xx."""
+    """Rank a result: timeout 0, 480 response 1, other failure 2, and 2xx 3."""
     if answer.response is None or answer.status == UNANSWERED:
         return 0
     if answer.status == NO_PHONE:
@@ -197,7 +201,7 @@ def weight_of(answer: Answer) -> int:
 
 
 def next_hop_of(target: Target) -> bytes:
-    """The URI that a request for a target is sent to."""
+    """Return a target's next-hop URI: its first Path, its received address or its contact."""
     if target.path:
         return parse_name_addr(split_commas(target.path)[0]).uri
     return b"sip:" + target.received if target.received else target.uri

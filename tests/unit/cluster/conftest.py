@@ -1,4 +1,4 @@
-"""Two nodes that are synced."""
+"""Fixture for a pair of synchronized cluster nodes."""
 
 from __future__ import annotations
 

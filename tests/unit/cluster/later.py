@@ -1,4 +1,4 @@
-"""Frames as a later minor version may write them: with more in them, and of new kinds."""
+"""Frames as a future minor version may write them: with extra fields, or of new kinds."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ LATER_KIND = 99
 
 
 def longer(data: bytes) -> bytes:
-    """The frame as the next version writes it: fields more in header, body and records."""
+    """Return the frame with extra fields in its header, body and records."""
     fields = list(HEADER.unpack_from(data))
     body = data[HEADER_BYTES:]
     if fields[2] in (FrameKind.DATA, FrameKind.SNAPSHOT):
@@ -29,7 +29,7 @@ def longer(data: bytes) -> bytes:
 
 
 def longer_records(body: bytes, at: int) -> bytes:
-    """Records with something behind each that this version skips."""
+    """Return the records, each followed by extra bytes that this version skips."""
     (count,) = struct.unpack_from("<I", body, at)
     pieces = [body[at : at + 4]]
     at += 4
@@ -41,7 +41,7 @@ def longer_records(body: bytes, at: int) -> bytes:
 
 
 def unheard_of(data: bytes) -> bytes:
-    """A frame of a kind that nobody knows yet."""
+    """Return a frame of a kind that this version does not know."""
     fields = list(HEADER.unpack_from(data))
     fields[2] = LATER_KIND
     head = HEADER.pack(*fields[:10], 0, *fields[11:13], 0, 0)[: HEADER_BYTES - 4]
@@ -49,5 +49,5 @@ def unheard_of(data: bytes) -> bytes:
 
 
 def later(data: bytes) -> list[bytes]:
-    """What a later version sends in the place of this frame."""
+    """Return the frames that a future version might send instead of `data`."""
     return [unheard_of(data), longer(data)]

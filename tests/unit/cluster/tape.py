@@ -1,7 +1,8 @@
-"""What one node sent to another, kept in files: later versions have to go on understanding it.
+"""Recordings of the frames one node sent to another, which future versions must still accept.
 
-`python -m tests.unit.cluster.tape` records anew, after a change that breaks with the past on
-purpose. A line is a kind and the frame, deflated and in Base64; the first says what came of it.
+After a deliberately incompatible change, run `python -m tests.unit.cluster.tape` to record them
+again. The first line of a recording holds the expected final state. Every other line holds a frame
+kind and the frame, deflated and in Base64.
 """
 
 from __future__ import annotations
@@ -26,12 +27,12 @@ from tests.unit.cluster.trio import WALL, Trio
 
 FOLDER = Path(__file__).parent / "streams"
 MARK = secret_mark(b"a secret of the nodes", 1)
-BEATS = 3  # kept of those that say nothing new
+BEATS = 3  # how many identical heartbeats are recorded
 ANSWERS = (FrameKind.WELCOME, FrameKind.SNAPSHOT, FrameKind.SNAPSHOT_END)
 
 
 class Recorder(Trio):
-    """Keeps what node 1 sends to node 2."""
+    """A simulated cluster that records the frames node 1 sends to node 2."""
 
     def __init__(self) -> None:
         self.kept: list[bytes] = []
@@ -65,7 +66,7 @@ class Recorder(Trio):
         self.commit(DIALOGS, key + b"\0from-tag", body)
 
     def work(self, name: bytes) -> None:
-        """Something of everything."""
+        """Commit a sample of every kind of record."""
         for number in range(6):
             self.phone(b"%b%d" % (name, number), b"sip:a@192.0.2.%d" % number, flow=number % 2)
         self.phone(name + b"0", b"sip:a@192.0.2.0", REMOVED)
@@ -81,7 +82,7 @@ class Recorder(Trio):
 
 
 def record() -> tuple[list[bytes], str]:
-    """The frames of a node that has a life behind it and goes on with it, and what came of them."""
+    """Return the frames of a node with old and new changes, and its peer's final state."""
     pair = Recorder()
     pair.work(b"early..")
     pair.run(7_000)
@@ -98,12 +99,12 @@ def record() -> tuple[list[bytes], str]:
 
 
 def fewer_beats(frames: list[bytes]) -> list[bytes]:
-    """Without those beats that say only that time has passed."""
+    """Return the frames without surplus heartbeats that differ only in their clocks."""
     kept: list[bytes] = []
     same: dict[bytes, int] = {}
     for data in frames:
         if data[3] == FrameKind.BEAT:
-            said = decode(data).body[16:]  # behind the clocks
+            said = decode(data).body[16:]  # skip the clock fields
             same[said] = same.get(said, 0) + 1
             if same[said] > BEATS:
                 continue
@@ -112,26 +113,26 @@ def fewer_beats(frames: list[bytes]) -> list[bytes]:
 
 
 def result(cluster: Cluster) -> str:
-    """What a node knows in the end: the root of its sums, how many records, who has the tag."""
+    """Return a node's state: root digest, record and tombstone counts, tag holder and epoch."""
     sums = cluster.replication.digests
     tag = cluster.tags.get("vip")
     return f"{sums.root:016x} {sums.count} {sums.tombstones} {tag.holder} {tag.epoch}"
 
 
 class Player:
-    """A node whose peer is a recording, which answers when it is asked."""
+    """A node whose peer is a recording; recorded responses are played when requested."""
 
     def __init__(self) -> None:
         settings = Settings(node=2, peers=(1,), tables=tuple(FORMS), tags=("vip",), mark=MARK)
         self.store = MemoryStore(1_000)
         self.cluster = Cluster(settings, self.store, HybridClock(), 1)
         self.now = 0
-        self.asked: dict[int, bytes] = {}  # of a kind of question the number
+        self.asked: dict[int, bytes] = {}  # request ID by frame kind
         self.beat = b""
         self.counted = 0
 
     def play(self, frames: list[bytes]) -> int:
-        """How many of the frames had their turn."""
+        """Play the frames and return how many were delivered."""
         for number, data in enumerate(frames):
             until = self.now + 10_000
             while not self.is_due(data):
@@ -150,7 +151,7 @@ class Player:
         return len(frames)
 
     def pass_time(self) -> None:
-        """Ten milliseconds."""
+        """Advance the simulation by 10 ms."""
         self.now += 10
         if self.beat and self.now % 250 == 0:
             self.cluster.step(self.beat, self.now, WALL + self.now)
@@ -161,7 +162,7 @@ class Player:
                 self.asked[frame.kind] = frame.body[:8]
 
     def is_due(self, data: bytes) -> bool:
-        """Whether the node is where it can understand a frame."""
+        """Return True if the node is in a state to accept the frame."""
         if data[3] == FrameKind.WELCOME:
             return FrameKind.HELLO in self.asked
         if data[3] in (FrameKind.SNAPSHOT, FrameKind.SNAPSHOT_END):
@@ -169,7 +170,7 @@ class Player:
         return data[3] != FrameKind.DATA or self.cluster.links[1].following.takes_changes
 
     def answering(self, data: bytes) -> bytes:
-        """The frame with the number of the question that was asked this time."""
+        """Return the frame with its request ID replaced by that of the current request."""
         if data[3] not in ANSWERS:
             return data
         asked = self.asked[FrameKind.HELLO if data[3] == FrameKind.WELCOME else FrameKind.SYNC_ASK]
@@ -181,14 +182,14 @@ class Player:
 
 
 def load(name: str) -> tuple[list[bytes], str]:
-    """A recording, and what came of it."""
+    """Return the frames of a recording and the expected final state."""
     first, *lines = (FOLDER / name).read_text(encoding="ascii").splitlines()
     frames = [zlib.decompress(base64.b64decode(line.split()[1])) for line in lines]
     return frames, first
 
 
 def save(name: str, frames: list[bytes], came_of_it: str) -> None:
-    """Keep a recording."""
+    """Write a recording to its file."""
     lines = [came_of_it]
     for data in frames:
         known = data[3] in FrameKind.__members__.values()

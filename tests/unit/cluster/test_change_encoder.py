@@ -1,4 +1,4 @@
-"""The changes of one turn become batches, each record once and in order."""
+"""Encoding the changes of one loop iteration into batches, each record once and in order."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def key_of(number: int) -> bytes:
 
 
 def telling_of(states: list[tuple[int, bytes, bytes | None]], start: int = 2**40) -> ChangeEncoder:
-    """A turn that finds these."""
+    """Return an encoder that has been given `states` in one iteration."""
     telling = ChangeEncoder(Digests(), FORMS, set())
     take(telling, states, start)
     return telling
@@ -36,7 +36,7 @@ def take(telling: ChangeEncoder, states: list[tuple[int, bytes, bytes | None]], 
 
 
 def told(telling: ChangeEncoder) -> list[Record]:
-    """All records, from batches that follow each other without a gap."""
+    """Return the records of all batches, asserting that the batches have no gaps."""
     found: list[Record] = []
     after = telling.start
     while after in telling.batches:
@@ -52,13 +52,13 @@ def told(telling: ChangeEncoder) -> list[Record]:
 
 
 def phone(version: int, call_id: bytes = b"c") -> bytes:
-    """A record of one binding."""
+    """Return a location record with one binding."""
     made = Binding(b"sip:alice@192.0.2.1", call_id, 1)
     made.version, made.origin = version, 1
     return encode([made])
 
 
-def test_what_is_news_is_told_in_order_and_noted():
+def test_new_changes_are_encoded_in_order_and_logged():
     bodies = [make(number, 1, b"state") for number in range(1, 5)]
     states = [(DESTINATIONS, key_of(n), body) for n, body in enumerate(bodies)]
     telling = telling_of([*states, states[0], states[3]])
@@ -69,14 +69,14 @@ def test_what_is_news_is_told_in_order_and_noted():
     assert notes_in(notes, 2, 1) == [(DESTINATIONS, key_of(2))]
 
 
-def test_what_has_gone_is_told_to_nobody():
+def test_purged_record_is_not_replicated():
     telling = telling_of([(DESTINATIONS, key_of(1), make(5, 1, b"state"))])
     take(telling, [(DESTINATIONS, key_of(1), None)], 8)
     assert (telling.end(), telling.count, telling.batches) == (b"", 0, {})
     assert telling.digests.root == 0
 
 
-def test_a_batch_has_so_many_records_and_no_more():
+def test_batch_is_limited_to_batch_records():
     states = [
         (DESTINATIONS, key_of(n), make(n, 1, b"")) for n in range(1, bounds.BATCH_RECORDS + 2)
     ]
@@ -89,7 +89,7 @@ def test_a_batch_has_so_many_records_and_no_more():
 
 def test_a_batch_ends_with_the_record_that_fills_it():
     heads = 12 + len(key_of(1)) + len(make(1, 1, b""))
-    large = bytes((bounds.BATCH_BYTES - 12) // 2 - heads)  # two fill it to the byte
+    large = bytes((bounds.BATCH_BYTES - 12) // 2 - heads)  # two records fill a batch exactly
     states = [(DESTINATIONS, key_of(n), make(n, 1, large)) for n in range(1, 6)]
     telling = telling_of(list(states))
     telling.end()
@@ -97,7 +97,7 @@ def test_a_batch_ends_with_the_record_that_fills_it():
     assert told(telling) == states
 
 
-def test_a_table_that_was_taken_out_has_positions_and_no_records():
+def test_disabled_table_advances_the_position_but_sends_no_records():
     telling = ChangeEncoder(Digests(), FORMS, {DESTINATIONS})
     states = [
         (DESTINATIONS, key_of(1), make(5, 1, b"state")),
@@ -109,7 +109,7 @@ def test_a_table_that_was_taken_out_has_positions_and_no_records():
     assert told(telling) == states[1:]
 
 
-def test_a_refresh_is_brief_once_the_strings_were_told():
+def test_refresh_is_brief_once_its_strings_were_sent():
     alice = b"alice@example.com"
     telling = telling_of([(LOCATION, alice, phone(5))])
     telling.end()
@@ -133,14 +133,14 @@ def test_a_brief_record_is_counted_with_the_batch_that_it_fills():
     assert counted == [[0, 0], [bounds.BATCH_RECORDS, 1], [0, 0]]
 
 
-# -- Refreshes travel without the strings that the peer has, and with them where it has not -------
+# -- Refreshes omit the strings that the peer already has -----------------------------------------
 
 
 ALICE, BOB = b"alice@example.com", b"bob@example.com"
 
 
 def refresh(pair: Trio, node: int = 1, user: bytes = ALICE, call_id: bytes = b"c") -> bytes:
-    """A REGISTER at a node's edge; the record."""
+    """Simulate a REGISTER at `node` and return the resulting record."""
     made = Binding(b"sip:%b@192.0.2.1" % user, call_id, pair.now + 1)
     made.version, made.origin = pair.wall(node) << 16, node
     record = encode([made])
@@ -150,7 +150,7 @@ def refresh(pair: Trio, node: int = 1, user: bytes = ALICE, call_id: bytes = b"c
 
 
 def reached(frames: list[Frame]) -> list[bool]:
-    """Of each record that was reached, whether it was brief."""
+    """Return, for each record in the frames, whether it was in brief form."""
     return [
         body[0] == BRIEF
         for frame in frames
@@ -171,15 +171,15 @@ def test_a_refresh_is_brief(pair):
     assert pair.clusters[2].wire.tallies["incomplete"] == 0
 
 
-def test_a_phone_that_says_something_else_is_told_whole(pair):
+def test_binding_with_changed_strings_is_sent_in_full(pair):
     refresh(pair)
     record = refresh(pair, call_id=b"d")
     assert here(pair, 2) == record
     assert reached(pair.sent(FrameKind.DATA)) == [False, False]
 
 
-def test_telephones_of_one_user_that_register_anywhere_at_once_are_everywhere():
-    """Node 1 has not read yet what changed at its edge when it hears of the same record."""
+def test_concurrent_registrations_of_one_aor_reach_all_nodes():
+    """Node 1 receives a peer's change to the record before it has read its own local change."""
     trio, made = Trio(3), Binding(b"sip:desk@192.0.2.9", b"d", 1)
     trio.run(7_000)
     made.version, made.origin = trio.wall(1) << 16, 1
@@ -197,13 +197,13 @@ def test_telephones_of_one_user_that_register_anywhere_at_once_are_everywhere():
         assert len(decode(here(trio, node))) == 2
 
 
-def test_who_lacks_the_strings_gets_the_records_whole(pair):
+def test_peer_without_the_strings_gets_full_records(pair):
     for user in (ALICE, BOB):
         refresh(pair, user=user)
         pair.stores[2].commit(LOCATION, user, None, "expired")
         pair.run(10)
     record = refresh(pair)
-    refresh(pair, user=BOB)  # while it is not known what else is missing there
+    refresh(pair, user=BOB)  # it is not yet known what else the peer lacks
     pair.run(30)
     assert here(pair, 2) == record
     assert reached(pair.sent(FrameKind.DATA)) == [False, False, True, False, False]
@@ -212,7 +212,7 @@ def test_who_lacks_the_strings_gets_the_records_whole(pair):
     assert reached(pair.sent(FrameKind.DATA))[5:] == [True]
 
 
-def test_what_is_sent_again_is_whole(pair):
+def test_retransmitted_record_is_sent_in_full(pair):
     refresh(pair)
     pair.keep = lambda s, t, frame: frame.kind != FrameKind.DATA
     refresh(pair)
@@ -228,7 +228,7 @@ def test_what_is_sent_again_is_whole(pair):
     assert reached(pair.sent(FrameKind.DATA))[3:] == [False], "also when nobody has asked for it"
 
 
-def test_who_may_lack_anything_gets_all_of_it(pair):
+def test_unsynced_peer_gets_full_records(pair):
     refresh(pair)
     pair.keep = lambda s, t, frame: frame.kind not in (FrameKind.SYNC_ASK, FrameKind.SNAPSHOT)
     pair.boot(2)
@@ -239,8 +239,8 @@ def test_who_may_lack_anything_gets_all_of_it(pair):
     assert reached(pair.sent(FrameKind.DATA)) == [False, False]
 
 
-def test_after_the_word_of_a_peer_all_is_told(pair):
-    """A third node may not have heard it."""
+def test_record_last_changed_by_a_peer_is_sent_in_full(pair):
+    """A third node may not have received the peer's change."""
     refresh(pair)
     refresh(pair, 2, call_id=b"d")
     assert here(pair, 1) == here(pair, 2)
@@ -249,7 +249,7 @@ def test_after_the_word_of_a_peer_all_is_told(pair):
     assert reached(pair.sent(FrameKind.DATA)) == [False, False, False]
 
 
-def test_a_brief_record_in_a_snapshot_is_no_snapshot(pair):
+def test_brief_record_in_a_snapshot_is_rejected(pair):
     refresh(pair)
     link, cluster = pair.clusters[2].links[1], pair.clusters[2]
     form = pair.stores[1].forms[LOCATION]

@@ -1,4 +1,4 @@
-"""A cluster's nodes, frame by frame."""
+"""Cluster nodes, tested frame by frame."""
 
 from __future__ import annotations
 
@@ -38,8 +38,8 @@ from tests.simulation.store import DESTINATIONS, LATER, LOCATION, MemoryStore
 from tests.unit.cluster.trio import WALL, Trio, everything
 
 
-def test_when_a_removal_may_be_forgotten():
-    """After ten minutes if all nodes have it; unheard of only when nothing is left to remove."""
+def test_tombstone_retention_horizon():
+    """Tombstones go after ten minutes if all nodes have them, else once the record has expired."""
     pair = Trio(3)
     pair.skew_ms[2] = 1_200
     pair.run(7_000, 50)
@@ -57,11 +57,11 @@ def test_when_a_removal_may_be_forgotten():
     wall += 100_000_000
     left = wall - 1_000 * (pace.longest_life_s + pace.grace_s) - 2 * lead
     assert replication.tombstones_before(wall) == left << 16
-    for_ever = Trio(pace=Pace(longest_life_s=0)).clusters[1]  # as records may live then
+    for_ever = Trio(pace=Pace(longest_life_s=0)).clusters[1]  # with 0, records may live forever
     assert for_ever.replication.tombstones_before(wall) == 0
 
 
-def test_it_is_acknowledged_after_the_commit(pair):
+def test_change_is_acknowledged_after_the_commit(pair):
     store = pair.stores[2]
     order: list[str] = []
     store.watch = lambda *change: order.append("commit")
@@ -71,7 +71,7 @@ def test_it_is_acknowledged_after_the_commit(pair):
     assert [what for what in order if what in ("commit", "ACK")] == ["commit", "ACK"]
 
 
-def test_who_is_soon_taken_for_dead_beats_as_often_at_rest():
+def test_short_peer_timeout_keeps_the_heartbeat_rate_when_idle():
     pair = Trio(pace=Pace(beat=250, silence=750))
     pair.run(7000)
     pair.frames.clear()
@@ -80,7 +80,7 @@ def test_who_is_soon_taken_for_dead_beats_as_often_at_rest():
 
 
 @pytest.mark.parametrize("lie", ["records", "digest"])
-def test_a_snapshot_that_does_not_match_is_not_whole(lie):
+def test_snapshot_with_wrong_count_or_digest_is_incomplete(lie):
     pair = Trio()
     del pair.clusters[2]
     pair.put(1, b"call")
@@ -106,7 +106,7 @@ def test_a_snapshot_that_does_not_match_is_not_whole(lie):
 
 
 def lose_some(trio: Trio) -> None:
-    """Each third frame of the snapshot."""
+    """Drop every third snapshot frame."""
     turns = itertools.cycle((True, True, False))
     kinds = FrameKind.SNAPSHOT, FrameKind.SNAPSHOT_END
     trio.keep = lambda source, target, frame: frame.kind not in kinds or next(turns)
@@ -126,7 +126,7 @@ def lose_some(trio: Trio) -> None:
     ],
     ids=["donor anew", "donor dead", "donor removed", "both removed", "joiner anew", "losses"],
 )
-def test_a_snapshot_that_is_interrupted_is_had_all_the_same(happens):
+def test_interrupted_snapshot_still_completes(happens):
     trio = Trio(3)
     del trio.clusters[2]
     for number in range(300):
@@ -147,7 +147,7 @@ def test_a_snapshot_that_is_interrupted_is_had_all_the_same(happens):
 
 
 @pytest.mark.parametrize("is_asked", [False, True])
-def test_who_was_removed_by_one_node_is_synced_with_the_others(is_asked):
+def test_node_removed_by_one_peer_syncs_with_the_others(is_asked):
     trio = Trio(3)
     trio.run(7_000, 50)
     trio.put(1, b"before")
@@ -172,7 +172,7 @@ def test_who_was_removed_by_one_node_is_synced_with_the_others(is_asked):
 
 
 def with_much_to_tell() -> tuple[Trio, AntiEntropy, AntiEntropy]:
-    """Two nodes, of which the second begins when there are 300 kB to tell it; their comparisons."""
+    """Start a second node that has 300 kB to fetch; return the pair and both `AntiEntropy`s."""
     pair = Trio()
     del pair.clusters[2]
     for number in range(300):
@@ -182,7 +182,7 @@ def with_much_to_tell() -> tuple[Trio, AntiEntropy, AntiEntropy]:
     return pair, donor, joiner
 
 
-def test_counts_that_find_no_room_are_counted(pair, monkeypatch):
+def test_counts_over_the_per_node_limit_increment_a_counter(pair, monkeypatch):
     monkeypatch.setattr(bounds, "COUNTS_PER_NODE", 1)
     told = CountsTold(tuple((1, name, 1) for name in (b"a", b"b", b"c")))
     for sequence in (7, 8):
@@ -190,7 +190,7 @@ def test_counts_that_find_no_room_are_counted(pair, monkeypatch):
     assert pair.clusters[2].wire.tallies["counts_refused"] == 4
 
 
-def test_who_is_heard_again_is_followed_although_it_has_not_noticed_anything(pair):
+def test_replication_resumes_after_one_way_loss_unnoticed_by_the_peer(pair):
     pair.run(1_000)
     pair.keep = lambda source, target, frame: source != 1
     while pair.clusters[2].links[1].next_hop:
@@ -201,7 +201,7 @@ def test_who_is_heard_again_is_followed_although_it_has_not_noticed_anything(pai
     assert pair.clusters[2].links[1].following.state == LinkState.FOLLOWING
 
 
-def test_what_belongs_to_an_older_question_changes_nothing():
+def test_frames_for_an_earlier_sync_request_are_ignored():
     pair, donor, joiner = with_much_to_tell()
     while donor.serving is None or joiner.pull is None or not joiner.pull.count:
         pair.run(2, 2)
@@ -228,8 +228,8 @@ def test_what_belongs_to_an_older_question_changes_nothing():
 
 
 @pytest.mark.parametrize("how", ["ring overrun", "table out"])
-def test_what_is_missed_while_a_snapshot_comes_is_fetched_by_the_next(how):
-    """This one has passed the record already."""
+def test_change_missed_during_a_snapshot_is_fetched_by_the_next(how):
+    """The current snapshot has already passed the record."""
     pair, _, joiner = with_much_to_tell()
     while joiner.pull is None or not joiner.pull.count:
         pair.run(2, 2)
@@ -244,7 +244,7 @@ def test_what_is_missed_while_a_snapshot_comes_is_fetched_by_the_next(how):
     assert joiner.is_synced()
 
 
-def test_who_misses_a_part_of_a_snapshot_gets_it_again_but_not_for_each_complaint():
+def test_lost_snapshot_frames_are_resent_but_not_for_every_nack():
     pair, donor, _ = with_much_to_tell()
     pair.keep = lambda source, target, frame: frame.kind != FrameKind.SNAPSHOT
     while donor.serving is None or len(donor.serving.under_way) < 16:
@@ -257,7 +257,7 @@ def test_who_misses_a_part_of_a_snapshot_gets_it_again_but_not_for_each_complain
     assert again == [[], [*range(3, 16)], [], [*range(5, 16)]]
 
 
-def test_who_asks_for_a_snapshot_and_is_removed_gets_none(pair):
+def test_removed_peer_gets_no_snapshot(pair):
     pair.say(FrameKind.SYNC_ASK, 2, 1, SyncAsk(1 << 60, bytes(SUMS_BYTES)).encode())
     pair.clusters[1].set_peers((), {})
     pair.run(100)
@@ -265,7 +265,7 @@ def test_who_asks_for_a_snapshot_and_is_removed_gets_none(pair):
 
 
 @pytest.mark.parametrize(("has", "answer"), [(0, FrameKind.WELCOME), (1, FrameKind.DATA)])
-def test_who_misses_more_than_is_remembered_has_to_compare(has, answer):
+def test_peer_behind_the_backlog_must_resync(has, answer):
     pair = Trio(backlog=2)
     pair.run(1_000, 50)
     pair.keep = lambda source, target, frame: frame.kind != FrameKind.DATA
@@ -279,10 +279,10 @@ def test_who_misses_more_than_is_remembered_has_to_compare(has, answer):
 
 @pytest.mark.parametrize("lost", [FrameKind.WELCOME, FrameKind.ACK])
 @pytest.mark.parametrize("why", ["ring overrun", "forgotten"])
-def test_who_has_to_compare_is_reminded_until_it_says_that_it_lacks_nothing(pair, why, lost):
+def test_resync_notice_is_repeated_until_the_peer_is_in_sync(pair, why, lost):
     one = pair.clusters[1]
     pair.stores[1].overrun = why == "ring overrun"
-    pair.keep = lambda source, target, frame: source == 2  # which notices nothing
+    pair.keep = lambda source, target, frame: source == 2  # node 2 notices nothing
     one.set_peers(() if why == "forgotten" else (2,), {})
     pair.put(1, b"call")
     pair.run(10)
@@ -290,7 +290,7 @@ def test_who_has_to_compare_is_reminded_until_it_says_that_it_lacks_nothing(pair
     pair.run(500, 50)
     pair.keep = lambda source, target, frame: frame.kind != lost
     pair.run(2_500, 50)
-    pair.say(FrameKind.ACK, 2, 1, Ack(pair.epochs[1], 32, False, True).encode(), 0)  # an old one
+    pair.say(FrameKind.ACK, 2, 1, Ack(pair.epochs[1], 32, False, True).encode(), 0)  # a stale ACK
     assert standing(one, one.links[2], pair.now) == "compares, catching up"
     pair.keep = everything
     pair.run(1_500, 50)
@@ -301,7 +301,7 @@ def test_who_has_to_compare_is_reminded_until_it_says_that_it_lacks_nothing(pair
     assert not pair.sent(FrameKind.WELCOME)
 
 
-def test_a_table_that_is_taken_out_stays_so_and_costs_no_other_its_changes(pair):
+def test_disabled_table_stays_disabled_and_other_tables_replicate(pair):
     cluster = pair.clusters[2]
     for enabled in (True, False, False):
         cluster.set_capability(DESTINATIONS, enabled, pair.now)
@@ -318,8 +318,8 @@ def test_a_table_that_is_taken_out_stays_so_and_costs_no_other_its_changes(pair)
 
 
 @pytest.mark.parametrize("remover", [1, 2])
-def test_a_removal_is_kept_until_a_node_that_had_its_table_out_has_it(remover):
-    """Else the record would come back from there."""
+def test_tombstone_is_kept_until_a_node_with_the_table_disabled_has_it(remover):
+    """Otherwise that node would resurrect the record."""
     pair = Trio(max_lead_ms=100, pace=Pace(seed_wait=0, tombstone_least_s=0))
 
     def may_forget() -> list[bool]:
@@ -340,11 +340,11 @@ def test_a_removal_is_kept_until_a_node_that_had_its_table_out_has_it(remover):
     assert pair.stores[1].records == pair.stores[2].records
 
 
-def test_only_the_answer_to_the_last_greeting_counts():
+def test_only_the_welcome_for_the_latest_hello_is_accepted():
     pair = Trio()
     pair.keep = lambda s, t, frame: frame.kind != FrameKind.WELCOME
     pair.run(1_500)
-    pair.boot(1)  # which is asked anew
+    pair.boot(1)  # the restart triggers a new HELLO
     pair.run(1_500)
     following = pair.clusters[2].links[1].following
     last = following.greeting
@@ -356,8 +356,8 @@ def test_only_the_answer_to_the_last_greeting_counts():
     assert following.position == 0, "it has been answered"
 
 
-def test_what_two_nodes_change_at_once_is_at_the_third_as_well():
-    """The second has not read the note of its own change when it hears of the other one."""
+def test_concurrent_changes_on_two_nodes_both_reach_the_third():
+    """Node 2 receives node 1's change before it has read its own from the change ring."""
     trio = Trio(3)
     trio.run(7_000, 50)
     for number in (1, 2):
@@ -374,13 +374,15 @@ def test_what_two_nodes_change_at_once_is_at_the_third_as_well():
         (FrameKind.COUNTS, 1, 1, 0, True),
         (FrameKind.COUNTS, 2, 1, 0, False),
         (FrameKind.COUNTS, 1, 3, 0, True),
-        (FrameKind.COUNTS, 1, 3, 1, False),  # once and no further
+        (FrameKind.COUNTS, 1, 3, 1, False),  # a frame is relayed only once
         (FrameKind.BEAT, 1, 3, 0, False),
         (FrameKind.BYE, 1, 3, 0, False),
         (FrameKind.COUNTS, 1, 9, 0, False),
     ],
 )
-def test_which_frames_are_taken_or_passed_on(kind, cluster, target, hops, is_taken):
+def test_frames_are_accepted_relayed_or_rejected_by_their_header(
+    kind, cluster, target, hops, is_taken
+):
     trio = Trio(3)
     trio.run(1_000, 50)
     node = trio.clusters[1]
@@ -397,7 +399,7 @@ def test_which_frames_are_taken_or_passed_on(kind, cluster, target, hops, is_tak
         assert node.wire.tallies["bad_frames"] - bad == 1 + (not is_taken)
 
 
-def test_a_node_that_starts_reads_all_that_it_has_before_it_says_so():
+def test_starting_node_scans_its_tables_before_reporting_drained():
     pair = Trio()
     for number in range(3_000):
         pair.put(1, b"call%d" % number)
@@ -410,8 +412,8 @@ def test_a_node_that_starts_reads_all_that_it_has_before_it_says_so():
     assert replication.digests.count == 3_000
 
 
-def test_a_peer_that_has_not_said_what_it_knows_hides_no_table():
-    """Else all would be read anew whenever a node comes."""
+def test_peer_without_a_hello_hides_no_table():
+    """Otherwise all tables would be rescanned whenever a node joins."""
     pair = Trio(later=(LATER,))
     pair.keep = lambda s, t, frame: frame.kind != FrameKind.HELLO
     pair.run(1_000)
@@ -419,7 +421,7 @@ def test_a_peer_that_has_not_said_what_it_knows_hides_no_table():
     assert pair.clusters[1].replication.hidden == set()
 
 
-def test_a_snapshot_may_take_long_as_long_as_something_comes():
+def test_slow_snapshot_does_not_time_out_while_frames_arrive():
     pair = Trio()
     del pair.clusters[2]
     for number in range(200):
@@ -434,8 +436,8 @@ def test_a_snapshot_may_take_long_as_long_as_something_comes():
     assert len(pair.stores[2].records) == 200
 
 
-def test_a_long_search_for_what_differs_is_not_taken_for_silence(pair):
-    """With few turns, as on a busy node: it takes longer than anybody waits."""
+def test_long_search_for_differences_does_not_time_out(pair):
+    """With few loop iterations, as on a busy node, the search outlasts the timeout."""
     for number in range(7_000):
         for node in (1, 2):
             pair.stores[node].records[DESTINATIONS, b"%d" % number] = make(1, 1, b"")
@@ -450,7 +452,7 @@ def test_a_long_search_for_what_differs_is_not_taken_for_silence(pair):
     assert len(pair.sent(FrameKind.SNAPSHOT, 1)) >= 5, "a word after each second of search"
 
 
-def test_a_snapshot_ends_under_writes():
+def test_snapshot_completes_under_continuous_writes():
     pair = Trio()
     del pair.clusters[2]
     for number in range(1000):
@@ -467,7 +469,7 @@ def test_a_snapshot_ends_under_writes():
     assert pair.stores[2].records == pair.stores[1].records
 
 
-def test_what_a_node_has_for_the_log(pair):
+def test_cluster_events_are_reported_for_logging(pair):
     one = pair.clusters[1]
 
     def told(ms: int = 0) -> list[str]:
@@ -505,7 +507,7 @@ def test_a_single_node_is_synced():
     assert single.clusters[1].comparison.is_synced()
 
 
-def test_no_way_leads_over_a_node_that_was_taken_out():
+def test_frames_are_not_relayed_through_a_disabled_node():
     trio = Trio(4)
     trio.run(7_000, 50)
     trio.clusters[3].set_enabled(False)
@@ -519,8 +521,8 @@ def test_no_way_leads_over_a_node_that_was_taken_out():
     assert trio.clusters[3].membership.hears(1, trio.now), "it knows who is there"
 
 
-def test_a_quarantine_ends_when_what_is_in_it_came_another_way():
-    """By a third node: nothing comes of the first any more, and nothing is missing."""
+def test_quarantine_ends_when_its_records_arrive_by_another_path():
+    """A third node delivers them; the origin sends nothing more, yet nothing is missing."""
     trio = Trio(3)
     trio.run(7_000)
     trio.keep = lambda s, t, frame: (s, t) != (3, 2) or frame.kind != FrameKind.DATA
@@ -540,7 +542,7 @@ def test_a_quarantine_ends_when_what_is_in_it_came_another_way():
     assert standing(cluster, cluster.links[3], trio.now) == "has everything"
 
 
-def test_versions_hours_ahead_are_nobodys_clock(pair):
+def test_version_hours_ahead_is_quarantined_until_the_clock_catches_up(pair):
     pair.put(1, b"call", later=3_700_000)
     pair.run(1000)
     assert not pair.holds(2, b"call")
@@ -560,7 +562,7 @@ def test_versions_hours_ahead_are_nobodys_clock(pair):
     ("lead_ms", "origin", "counted"),
     [(3_600_000, 1, "applied"), (3_600_001, 1, "clock_leads"), (0, 0, "bad_frames")],
 )
-def test_a_batch_is_taken_only_if_its_last_record_is_good_too(lead_ms, origin, counted):
+def test_batch_is_applied_only_if_its_last_record_is_valid_too(lead_ms, origin, counted):
     pair = Trio()
     pair.run(1_000, 50)
     records = [
@@ -572,7 +574,7 @@ def test_a_batch_is_taken_only_if_its_last_record_is_good_too(lead_ms, origin, c
     assert len(pair.stores[2].records) == 2 * (counted == "applied")
 
 
-def test_what_concerns_several_tags_or_peers_is_done_for_each():
+def test_operations_apply_to_every_tag_and_peer():
     trio = Trio(3, tags=("vip", "other"), pace=Pace(seed_wait=0))
     one = trio.clusters[1]
     for tag, node in (("vip", 2), ("other", 3)):
@@ -586,7 +588,7 @@ def test_what_concerns_several_tags_or_peers_is_done_for_each():
     assert (one.links, one.comparison.is_synced()) == ({}, True)
 
 
-def test_a_peer_that_is_refused_is_in_the_log_once_a_minute():
+def test_rejected_peer_is_logged_once_a_minute():
     one, logged = Trio().clusters[1], []
     hello = encode(Frame(FrameKind.HELLO, 1, 2, 1, 1, 0, Hello(1, 0, 0, 0, (1,)).encode()))
     for now in (0, 59_999, 60_000):
@@ -595,7 +597,7 @@ def test_a_peer_that_is_refused_is_in_the_log_once_a_minute():
     assert logged == [["node refused"], [], ["node refused"]]
 
 
-def test_a_relayed_version_may_not_lead(pair):
+def test_relayed_version_from_the_future_is_rejected(pair):
     trio = Trio(3)
     trio.run(7000)
     trio.keep = lambda source, target, frame: {source, target} != {1, 2}
@@ -606,7 +608,7 @@ def test_a_relayed_version_may_not_lead(pair):
     assert not trio.holds(2, b"call")
 
 
-def test_a_full_table_is_said_and_not_silent(pair):
+def test_full_table_is_reported(pair):
     store = pair.stores[2]
     apply = MemoryStore.apply
 
@@ -629,7 +631,7 @@ def test_a_full_table_is_said_and_not_silent(pair):
     assert standing(cluster, cluster.links[1], pair.now) == "has everything"
 
 
-def test_nodes_with_other_tables_do_not_talk(pair):
+def test_nodes_with_different_tables_do_not_replicate(pair):
     link = pair.clusters[1].links[2]
     hello = Hello(1, 0, 0, 0, (1,)).encode()
     frame = Frame(FrameKind.HELLO, 1, 2, 1, pair.epochs[2], 0, hello)
@@ -687,8 +689,8 @@ def test_a_table_that_an_older_node_lacks_waits_for_its_upgrade():
     assert len({cluster.replication.digests.root for cluster in trio.clusters.values()}) == 1
 
 
-def test_what_came_while_a_table_was_left_out_is_fetched_when_it_is_back():
-    """Only the first node has to do with the older one."""
+def test_changes_missed_while_a_table_was_hidden_are_fetched_later():
+    """Only node 1 peers with the older node."""
     trio = Trio(3, later=(LATER,), mark=b"the same on all.")
     trio.settings["later"] = ()
     for cluster in (trio.clusters[2], trio.boot(3)):
@@ -703,7 +705,7 @@ def test_what_came_while_a_table_was_left_out_is_fetched_when_it_is_back():
     assert (LATER, b"key") in trio.stores[1].records
 
 
-def test_of_two_ways_the_one_of_lower_priority_is_taken():
+def test_relay_with_the_lower_priority_value_is_chosen():
     trio = Trio(4)
     trio.keep = lambda source, target, frame: {source, target} != {1, 4}
     trio.run(3_000)
@@ -713,7 +715,7 @@ def test_of_two_ways_the_one_of_lower_priority_is_taken():
     assert trio.clusters[1].links[4].next_hop == 3
 
 
-def test_beats_have_a_channel_of_their_own_and_all_frames_name_their_cluster():
+def test_heartbeats_use_their_own_channel_and_frames_carry_the_cluster_id():
     trio = Trio(3, cluster=7)
     trio.keep = lambda source, target, frame: {source, target} != {2, 3}
     trio.run(2_000, 50)
@@ -729,7 +731,7 @@ def test_beats_have_a_channel_of_their_own_and_all_frames_name_their_cluster():
     assert beats == [*range(1, len(beats) + 1)]
 
 
-def test_who_was_taken_out_neither_takes_nor_passes_on():
+def test_disabled_node_neither_accepts_nor_relays_frames():
     trio = Trio(3)
     trio.run(1_000, 50)
     one, told = trio.clusters[1], CountsTold(((1, b"trunk", 4),)).encode()
@@ -739,7 +741,7 @@ def test_who_was_taken_out_neither_takes_nor_passes_on():
     assert (one.ready(), one.counts.total(1, b"trunk", trio.now)) == ([], 0)
 
 
-def test_a_cluster_keeps_to_its_settings():
+def test_cluster_honours_its_settings():
     trio = Trio(3, rerouting=False, max_lead_ms=5_000, tables=(3, 1))
     trio.keep = lambda source, target, frame: {source, target} != {1, 3}
     trio.skew_ms[2] = 9_000
@@ -755,7 +757,7 @@ def test_a_cluster_keeps_to_its_settings():
 
 
 @pytest.mark.parametrize(("epoch", "position"), [(2, 0), (1, 2)], ids=["of another", "to come"])
-def test_only_changes_that_were_made_here_are_resumed(pair, epoch, position):
+def test_stream_resumes_only_from_a_valid_epoch_and_position(pair, epoch, position):
     pair.put(1, b"call")
     pair.run(20)
     pair.say(FrameKind.HELLO, 2, 1, Hello(9, epoch, position, 0, (1, 3)).encode())
@@ -766,7 +768,7 @@ def test_only_changes_that_were_made_here_are_resumed(pair, epoch, position):
 
 
 @pytest.mark.parametrize(("credit", "frames"), [(2, 2), (9, 3)])
-def test_the_smaller_of_two_windows_holds(credit, frames):
+def test_smaller_of_send_window_and_credit_applies(credit, frames):
     pair = Trio(window=3)
     pair.run(1_500, 50)
     pair.keep = lambda source, target, frame: frame.kind != FrameKind.ACK
@@ -777,7 +779,7 @@ def test_the_smaller_of_two_windows_holds(credit, frames):
     assert len(pair.sent(FrameKind.DATA)) == frames
 
 
-def test_settled_is_what_the_slowest_node_has():
+def test_settled_version_follows_the_slowest_node():
     trio = Trio(3, max_lead_ms=0)
     trio.run(2_000, 50)
     one, two = trio.clusters[1].replication, trio.clusters[2].replication
@@ -807,7 +809,7 @@ def test_a_change_is_stable_once_it_is_confirmed_though_later_ones_are_not():
     assert versions[0] < pair.clusters[1].replication.stable_ms << 16 <= versions[1]
 
 
-def test_a_node_with_more_to_read_comes_back_at_once(pair):
+def test_tick_is_due_immediately_while_changes_are_pending(pair):
     one = pair.clusters[1]
     one.set_peers((), {})
     for number in range(1_100):
@@ -818,7 +820,7 @@ def test_a_node_with_more_to_read_comes_back_at_once(pair):
     assert (one.replication.digests.count, one.replication.digests.tombstones) == (550, 550)
 
 
-def test_what_came_from_a_peer_is_not_told_back(pair):
+def test_change_from_a_peer_is_not_sent_back(pair):
     for number in (2, 1):
         pair.frames.clear()
         phone = Binding(b"sip:alice@192.0.2.%d" % number, b"c", 1)
@@ -828,7 +830,7 @@ def test_what_came_from_a_peer_is_not_told_back(pair):
         assert [frame.sender for frame in pair.sent(FrameKind.DATA)] == [number]
 
 
-def test_what_is_missed_between_greeting_and_answer_is_not_resumed(pair):
+def test_change_missed_between_hello_and_welcome_prevents_resuming(pair):
     cluster, following = pair.clusters[2], pair.clusters[2].links[1].following
     cluster.set_capability(DESTINATIONS, False, pair.now)
     pair.keep = lambda source, target, frame: False
@@ -842,7 +844,7 @@ def test_what_is_missed_between_greeting_and_answer_is_not_resumed(pair):
     assert following.state == LinkState.CATCHING_UP
 
 
-def test_who_answers_no_question_is_not_waited_for():
+def test_sync_does_not_wait_for_an_unresponsive_peer():
     trio = Trio(3, pace=Pace(seed_wait=0))
     trio.run(2_000, 50)
     trio.clusters[1].set_peers((3,), {})

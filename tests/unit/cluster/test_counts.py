@@ -1,4 +1,4 @@
-"""The cluster's counts: absolute, per node and incarnation."""
+"""Replicated counts, which are absolute and kept per node and incarnation."""
 
 from __future__ import annotations
 
@@ -11,14 +11,14 @@ from tests.unit.cluster.trio import Trio
 
 
 def heard(*told: tuple[int, int, int]) -> Counts:
-    """Counts of node 2: (epoch, stamp, count) in the order of arrival."""
+    """Return `Counts` after receiving node 2's (epoch, stamp, count) reports in order."""
     counts = Counts(10_000)
     for epoch, stamp, count in told:
         counts.hear(2, epoch, stamp, [(PROFILE, b"a", count)], 0)
     return counts
 
 
-def test_the_sum_is_over_nodes():
+def test_total_is_summed_over_nodes():
     counts = heard((1, 1, 3))
     counts.hear(3, 1, 1, [(PROFILE, b"a", 4), (PIPE, b"a", 100)], 0)
     counts.put(PROFILE, b"a", 1)
@@ -27,7 +27,7 @@ def test_the_sum_is_over_nodes():
     assert counts.total(PROFILE, b"unknown", 0) == 0
 
 
-def test_the_later_count_holds_whatever_arrives_first():
+def test_newer_count_wins_regardless_of_arrival_order():
     assert heard((1, 1, 3), (1, 2, 5)).total(PROFILE, b"a", 0) == 5
     assert heard((1, 2, 5), (1, 1, 3)).total(PROFILE, b"a", 0) == 5
     assert heard((1, 2, 5), (1, 2, 7)).total(PROFILE, b"a", 0) == 5
@@ -36,7 +36,7 @@ def test_the_later_count_holds_whatever_arrives_first():
     assert counts.take_news(9, 0) == [(2, PROFILE, b"a", 5), (2, PROFILE, b"b", 4)]
 
 
-def test_a_new_incarnation_begins_at_nothing():
+def test_new_incarnation_starts_at_zero():
     counts = heard((1, 9, 5))
     counts.hear(2, 2, 1, [], 0)
     assert counts.total(PROFILE, b"a", 0) == 0
@@ -44,7 +44,7 @@ def test_a_new_incarnation_begins_at_nothing():
     assert counts.total(PROFILE, b"a", 0) == 0
 
 
-def test_what_is_not_repeated_ends():
+def test_count_expires_unless_refreshed():
     counts = heard((1, 1, 3))
     assert counts.total(PROFILE, b"a", 9_999) == 3
     assert counts.total(PROFILE, b"a", 10_000) == 0
@@ -52,7 +52,7 @@ def test_what_is_not_repeated_ends():
     assert counts.of(2, PROFILE, b"a", 0) == 0
 
 
-def test_changes_are_told_once_and_all_when_asked():
+def test_changes_are_reported_once_and_all_counts_on_request():
     counts = Counts(10_000)
     counts.put(PROFILE, b"a", 2)
     counts.put(PROFILE, b"b", 1)
@@ -69,7 +69,7 @@ def test_changes_are_told_once_and_all_when_asked():
     assert counts.changed() == []
 
 
-def test_what_is_new_is_heard_first():
+def test_changed_counts_are_delivered_before_refreshes():
     counts = Counts(10_000)
     counts.hear(2, 1, 1, [(PROFILE, b"a", 1), (PROFILE, b"b", 1)], 0)
     assert len(counts.take_news(9, 0)) == 2
@@ -78,12 +78,12 @@ def test_what_is_new_is_heard_first():
     assert counts.take_news(1, 0) == [(2, PROFILE, b"a", 1)]
 
 
-def test_a_count_below_zero_is_a_mistake_of_ours():
+def test_negative_count_raises():
     with pytest.raises(ValueError, match="below zero"):
         Counts(1).put(PROFILE, b"a", -1)
 
 
-def test_a_peer_cannot_fill_our_memory():
+def test_counts_per_peer_are_limited():
     counts = Counts(10_000)
     told = [(PROFILE, b"%d" % number, 1) for number in range(bounds.COUNTS_PER_NODE + 1)]
     assert counts.hear(2, 1, 1, told, 0) == 1
@@ -99,7 +99,7 @@ def test_a_node_can_be_dropped():
     assert counts.total(PROFILE, b"a", 0) == 0
 
 
-def test_a_kind_that_is_switched_off_is_neither_told_nor_taken():
+def test_disabled_count_kind_is_neither_sent_nor_accepted():
     counts = Counts(10_000)
     counts.put(PIPE, b"a", 5)
     counts.hear(2, 1, 1, [(PIPE, b"a", 3), (PROFILE, b"b", 4)], 0)
@@ -117,7 +117,7 @@ def test_a_kind_that_is_switched_off_is_neither_told_nor_taken():
 
 
 @pytest.mark.parametrize("is_off", [False, True], ids=["too old", "switched off"])
-def test_the_end_of_counts_is_news_for_every_node_and_name(is_off):
+def test_ended_counts_are_reported_as_zero_for_every_node_and_name(is_off):
     counts, names = Counts(10_000), (b"a", b"b")
     for name in names:
         counts.put(PIPE, name, 5)
@@ -130,7 +130,7 @@ def test_the_end_of_counts_is_news_for_every_node_and_name(is_off):
     assert counts.changed() == [(PIPE, name, 0 if is_off else 5) for name in names]
 
 
-def test_what_a_removed_node_has_told_ends_with_it():
+def test_counts_of_a_removed_node_are_dropped():
     trio = Trio(3)
     trio.run(3_000)
     trio.clusters[2].counts.put(PROFILE, b"trunk", 4)
@@ -143,7 +143,7 @@ def test_what_a_removed_node_has_told_ends_with_it():
     assert counts.take_news(9, trio.now) == [(2, PROFILE, b"trunk", 0)]
 
 
-def test_counts_are_repeated_while_their_node_lives_and_end_ten_seconds_later(pair):
+def test_counts_are_refreshed_and_expire_ten_seconds_after_node_loss(pair):
     names = [b"%d" % number for number in range(bounds.COUNTS_PER_FRAME + 1)]
     for name in names:
         pair.clusters[1].counts.put(PROFILE, name, 1)

@@ -1,4 +1,4 @@
-"""What nodes tell each other of gateways: whoever says it later is believed, on every node."""
+"""Replicated gateway state: the last writer wins on every node."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ AT_ONCE = Horizon(1, 0, 0, 0)
 
 
 class Side:
-    """One node."""
+    """One cluster node with its destination table."""
 
     def __init__(self, number: int, folder: Path) -> None:
         self.table = DestinationTable.create(str(folder / f"{number}.table"), 64)
@@ -48,7 +48,7 @@ class Side:
         self.store = TableStore(self.ring, [DestinationAdapter(self.table)])
 
     def tell(self, other: Side) -> int:
-        """What changed here, to another node; how much of it was new there."""
+        """Replicate the local changes to `other`; return how many were new there."""
         telling = ChangeEncoder(Digests(), self.store.forms, set())
         telling.begin(0)
         assert self.store.take(100, 0, telling) >= 0
@@ -68,7 +68,7 @@ def pair(tmp_path: Path) -> Iterator[tuple[Side, Side]]:
         side.table.close()
 
 
-def test_a_fact_is_kept_and_said_once(pair):
+def test_state_is_stored_and_unchanged_state_is_not_rewritten(pair):
     one, _ = pair
     assert one.known.look(FOUND, NORTH) is None
     assert one.known.tell(FOUND, NORTH, DOWN, NOW)
@@ -83,7 +83,7 @@ def test_a_fact_is_kept_and_said_once(pair):
     assert (one.table.count, one.table.units) == (1, 1)
 
 
-def test_the_later_word_wins_on_both_nodes(pair):
+def test_last_writer_wins_on_both_nodes(pair):
     one, two = pair
     one.known.tell(FOUND, NORTH, DOWN, NOW)
     two.known.tell(FOUND, NORTH, UP, NOW + 5)
@@ -95,7 +95,7 @@ def test_the_later_word_wins_on_both_nodes(pair):
     assert [each.payload for each in two.known.all(FOUND)] == [DOWN]
 
 
-def test_who_is_overtaken_while_it_writes_says_it_again(pair):
+def test_write_is_retried_after_a_concurrent_write(pair):
     one, _ = pair
 
     class Slow:
@@ -107,7 +107,7 @@ def test_who_is_overtaken_while_it_writes_says_it_again(pair):
     assert [each.payload for each in one.known.all(FOUND)] == [DOWN]
 
 
-def test_each_site_has_its_own_finding(pair):
+def test_each_site_has_its_own_gateway_state(pair):
     one, two = pair
     one.known.tell(FOUND, NORTH, DOWN, NOW)
     two.known.tell(FOUND, b"munich\0north", UP, NOW + 5)
@@ -117,7 +117,7 @@ def test_each_site_has_its_own_finding(pair):
     assert found == {b"berlin": DOWN, b"munich": UP}
 
 
-def test_what_is_forgotten_stays_so(pair):
+def test_removed_state_is_not_resurrected(pair):
     one, two = pair
     one.known.tell(FOUND, NORTH, DOWN, NOW)
     late = one.table.snapshot(key_of(FOUND, NORTH))[0]
@@ -137,7 +137,7 @@ def test_what_is_forgotten_stays_so(pair):
     assert one.table.count == 0
 
 
-def test_more_facts_than_are_read_at_once_are_all_listed_and_all_swept(pair, monkeypatch):
+def test_listing_and_sweep_span_several_scan_steps(pair, monkeypatch):
     monkeypatch.setattr("proxy.cluster.destinations.SCANNED_AT_ONCE", 2)
     (one, _), names = pair, [b"%02d" % number for number in range(40)]
     for name in names:
@@ -148,7 +148,7 @@ def test_more_facts_than_are_read_at_once_are_all_listed_and_all_swept(pair, mon
     assert (sweep(one.table, 2**32 - 1, 2**64 - 1), one.table.count) == (40, 0)
 
 
-def test_what_makes_no_sense_is_nothing(pair):
+def test_corrupt_record_is_treated_as_absent(pair):
     one, _ = pair
     key = key_of(FOUND, NORTH)
     assert read(key, b"garbage") is None
@@ -156,7 +156,7 @@ def test_what_makes_no_sense_is_nothing(pair):
     assert one.known.tell(FOUND, NORTH, UP, NOW)
 
 
-def test_long_names_and_a_full_table(pair):
+def test_long_names_are_truncated_and_a_full_table_accepts_updates(pair):
     one, _ = pair
     assert one.known.tell(FOUND, b"x" * 1_000, b"r" * 1_000, NOW)
     (found,) = one.known.all(FOUND)

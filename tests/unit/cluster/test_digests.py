@@ -1,4 +1,4 @@
-"""Sums that tell where two nodes differ, kept by one addition per change."""
+"""Incrementally updated digests that show where the tables of two nodes differ."""
 
 from __future__ import annotations
 
@@ -19,8 +19,8 @@ CHANGES = st.lists(
 )
 
 
-def test_keys_are_hashed_as_everywhere():
-    """By the examples of FNV-1a: nodes of all versions have to agree."""
+def test_key_hash_matches_the_fnv1a_test_vectors():
+    """Nodes of all versions must compute the same hash."""
     assert fnv1a(b"a", 0) == 0xAF63DC4C8601EC8C
     assert fnv1a(b"foobar", 0) == fnv1a_part(b"<foobar>", 1, 7, 0) == 0x85944171F73967E8
 
@@ -33,7 +33,7 @@ def summed(changes: list[tuple[int, bytes, int, int]]) -> Digests:
 
 
 @given(CHANGES)
-def test_the_sums_are_those_of_what_is_there(changes):
+def test_digests_depend_only_on_the_current_records(changes):
     last = {(table, key): (table, key, live, dead) for table, key, live, dead in changes}
     walked = summed(changes)
     direct = summed(list(last.values())[::-1])
@@ -43,7 +43,7 @@ def test_the_sums_are_those_of_what_is_there(changes):
     assert walked.tombstones == sum(dead != 0 for _, _, _, dead in last.values())
 
 
-def test_what_is_known_is_no_news():
+def test_known_stamps_are_not_reported_as_a_change():
     made = Digests()
     assert made.note(1, b"a", 5, 0)
     assert not made.note(1, b"a", 5, 0)
@@ -56,19 +56,20 @@ def test_what_is_known_is_no_news():
     assert made.root == 0
 
 
-def test_the_same_rest_is_known_until_somebody_else_had_a_word():
+def test_unchanged_strings_are_recognized_until_a_peer_writes():
     made = Digests()
     assert made.note(1, b"a", 5, 0, 77) == digests.NEWS
     assert made.note(1, b"a", 6, 0, 77) == digests.SAME_REST
     assert made.note(1, b"a", 6, 0, 77) == 0
     assert made.note(1, b"a", 7, 0, 78) == digests.NEWS
-    assert made.note(1, b"a", 8, 0) == digests.NEWS  # of a peer: who knows whether all have it
+    # written by a peer, so not every node may have it
+    assert made.note(1, b"a", 8, 0) == digests.NEWS
     assert made.note(1, b"a", 9, 0, 78) == digests.NEWS
     assert made.note(1, b"a", 0, 0) == digests.NEWS
     assert made.note(1, b"a", 9, 0, 78) == digests.NEWS
 
 
-def test_one_difference_is_one_bucket():
+def test_one_differing_record_marks_one_bucket():
     ours, theirs = Digests(), Digests()
     for number in range(500):
         ours.note(1, b"%d" % number, number + 1, 0)
@@ -80,13 +81,13 @@ def test_one_difference_is_one_bucket():
     assert Digests().differing((bytes(7) + b"\1") * BUCKETS) == b"\1" * BUCKETS
 
 
-def test_a_tombstone_makes_a_difference():
+def test_tombstone_changes_the_digest():
     ours, theirs = Digests(), Digests()
     ours.note(1, b"a", 0, 9)
     assert any(ours.differing(theirs.sums))
 
 
-def test_sums_of_another_size_are_not_compared():
+def test_digests_of_the_wrong_size_are_rejected():
     for size in (0, 8 * BUCKETS - 1, 8 * BUCKETS + 8):
         with pytest.raises(ValueError, match=f"{size} bytes"):
             Digests().differing(bytes(size))
@@ -99,8 +100,8 @@ def test_keys_spread_over_the_buckets():
     assert len(filled) > 0.95 * BUCKETS
 
 
-def test_the_hashes_are_those_of_the_protocol():
-    """Other implementations have to make the same."""
+def test_hash_values_match_the_protocol():
+    """Other implementations must compute the same values."""
     assert mix(0) == 0
     assert mix(1) == 0xB456BCFC34C2CB2C
     assert digests.hash_bytes(b"", 0) == mix(0xCBF29CE484222325)
@@ -109,22 +110,22 @@ def test_the_hashes_are_those_of_the_protocol():
     assert digests.part_stamp(1, 2, 3) == mix(mix(3) ^ 2)
 
 
-def test_a_table_is_not_taken_for_a_first_letter():
+def test_table_id_does_not_collide_with_the_first_key_byte():
     hashes = {digests.hash_bytes(key, table) for table in range(8) for key in (b"a", b"b", b"c")}
     assert len(hashes) == 24
 
 
-def test_everything_can_be_forgotten():
+def test_clear_resets_all_digests():
     made = summed([(1, b"a", 5, 6)])
     made.clear()
     assert (made.root, made.count, made.tombstones, set(made.sums)) == (0, 0, 0, {0})
 
 
-# -- The small table of stamps does what a dictionary does ----------------------------------------
+# -- The Stamps hash table behaves like a dict ----------------------------------------------------
 
 
 LAST = 2**64 - 1
-# Few places, so that they are in each other's way, also around the end of the table.
+# Few slots are used, so that keys collide, including across the end of the table.
 NAMES = st.builds(
     lambda low, high: (high << 40 | low) & LAST,
     st.sampled_from([0, 1, 2, 61, 62, 63]),
@@ -134,7 +135,7 @@ NAMES = st.builds(
 
 @settings(max_examples=200)
 @given(st.lists(st.tuples(NAMES, st.sampled_from([0, 1, LAST])), max_size=120))
-def test_like_a_dictionary(changes):
+def test_stamps_behave_like_a_dict(changes):
     made, model = Stamps(), {}
     for name, value in changes:
         name = name or 1
@@ -148,7 +149,7 @@ def test_like_a_dictionary(changes):
         assert made.get(name) == model.get(name, 0)
 
 
-def test_many():
+def test_stamps_hold_many_entries():
     made = Stamps()
     names = [(number * 0x9E3779B97F4A7C15 + 1) & LAST for number in range(20_000)]
     for name in names:
@@ -161,7 +162,7 @@ def test_many():
     assert made.count == len(names) // 2
 
 
-def test_the_rest_goes_along():
+def test_stamps_keep_the_extra_value_with_its_entry():
     made = Stamps()
     for name in range(1, 1_000):
         made.put(name << 3, name, name + 7)
@@ -172,7 +173,7 @@ def test_the_rest_goes_along():
     assert [made.value_at(at) for at in places.values()] == [0, 5, 3, 999]
 
 
-def test_a_hash_of_nothing():
+def test_stamps_accept_zero_as_a_key():
     made = Stamps()
     assert made.get(0) == 0
     made.put(0, 5)

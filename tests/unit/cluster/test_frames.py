@@ -1,4 +1,4 @@
-"""Frames say what was said, whatever their kind, or are refused whole."""
+"""Cluster frames of every kind round-trip, or are rejected as a whole."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def values(frame: Frame) -> list[object]:
 
 
 def sealed(data: bytearray) -> bytes:
-    """With a header's checksum that is right again."""
+    """Return the frame with its header checksum recomputed."""
     pack_into("<I", data, 40, crc32(data[:40]))
     return bytes(data)
 
@@ -59,14 +59,14 @@ def sealed(data: bytearray) -> bytes:
     sequence=st.integers(0, 2**64 - 1),
     body=st.binary(max_size=300),
 )
-def test_a_frame_comes_back(kind, ids, epoch, sequence, body):
+def test_frame_round_trips(kind, ids, epoch, sequence, body):
     frame = Frame(kind, *ids, epoch, sequence, body, 1)
     assert values(decode(encode(frame))) == values(frame)
     assert encode(frame, crc32(body)) == encode(frame)
 
 
 @given(place=st.integers(0, HEADER_BYTES + 49), change=st.integers(1, 255))
-def test_one_wrong_byte_is_noticed(place, change):
+def test_single_corrupt_byte_is_detected(place, change):
     data = bytearray(encode(Frame(3, 1, 1, 2, 9, 17, b"x" * 50)))
     data[place] ^= change
     with pytest.raises(BadFrame):
@@ -74,19 +74,19 @@ def test_one_wrong_byte_is_noticed(place, change):
 
 
 @given(st.binary(max_size=200))
-def test_noise_is_refused(data):
+def test_random_bytes_are_rejected(data):
     with pytest.raises(BadFrame):
         decode(data)
 
 
-def test_a_frame_of_another_length_is_refused():
+def test_frame_with_the_wrong_length_is_rejected():
     data = encode(Frame(3, 1, 1, 2, 9, 17, b"body"))
     for wrong in (data[:-1], data + b"x", data[:HEADER_BYTES], data[:10], b""):
         with pytest.raises(BadFrame):
             decode(wrong)
 
 
-def test_a_frame_longer_than_the_bound_is_refused():
+def test_oversized_frame_is_rejected():
     most = bounds.FRAME_BYTES - HEADER_BYTES
     assert len(decode(encode(Frame(3, 1, 1, 2, 9, 17, bytes(most)))).body) == most
     with pytest.raises(BadFrame, match="a frame of"):
@@ -102,24 +102,24 @@ def test_a_longer_header_of_a_later_version_is_skipped():
 
 
 @pytest.mark.parametrize(("sender", "epoch"), [(0, 9), (1, 0)])
-def test_a_frame_of_nobody_is_refused(sender, epoch):
+def test_frame_without_sender_or_epoch_is_rejected(sender, epoch):
     with pytest.raises(BadFrame, match="without a sender"):
         decode(encode(Frame(3, 1, sender, 2, epoch, 17)))
 
 
 @given(head=st.binary(max_size=16), records=RECORDS)
-def test_records_come_back(head, records):
+def test_records_round_trip(head, records):
     assert decode_records(encode_records(head, records), len(head)) == records
 
 
 @given(records=RECORDS.filter(len), cut=st.integers(1, 300))
-def test_records_that_end_early_are_refused(records, cut):
+def test_truncated_records_are_rejected(records, cut):
     data = encode_records(b"", records)
     with pytest.raises(BadFrame):
         decode_records(data[: max(0, len(data) - cut)], 0)
 
 
-def test_fields_behind_a_record_are_skipped():
+def test_extra_fields_after_a_record_are_skipped():
     data = bytearray(encode_records(b"", [(1, b"key", b"body")]))
     data[4] += 5  # the record's length
     more = bytes(data) + b"later"
@@ -135,14 +135,14 @@ def test_fields_behind_a_record_are_skipped():
         (0xFFFFFFFF, 0, 0),
     ],
 )
-def test_more_than_the_bounds_is_refused(count, key, body):
+def test_records_over_the_limits_are_rejected(count, key, body):
     data = bytearray(4 + RECORD_HEAD)
     pack_into("<IIBBHI", data, 0, count, RECORD_HEAD + key + body, 1, 0, key, body)
     with pytest.raises(BadFrame, match=rf"of {count} records|a key of {key} and a body of {body}"):
         decode_records(bytes(data) + bytes(key + body), 0)
 
 
-def test_as_much_as_the_bounds_is_read():
+def test_records_at_the_limits_are_accepted():
     many = [(1, b"", b"")] * bounds.FRAME_RECORDS
     large = [(1, bytes(bounds.REPLICA_KEY_BYTES), bytes(bounds.REPLICA_BODY_BYTES))]
     for records in (many, large):
@@ -150,14 +150,14 @@ def test_as_much_as_the_bounds_is_read():
 
 
 @pytest.mark.parametrize("length", [0, RECORD_HEAD - 1, 0xFFFFFFFF, RECORD_HEAD + 6])
-def test_a_record_whose_length_is_a_lie_is_refused(length):
+def test_record_with_a_wrong_length_field_is_rejected(length):
     data = bytearray(encode_records(b"", [(1, b"key", b"body")]))
     pack_into("<I", data, 4, length)
     with pytest.raises(BadFrame):
         decode_records(bytes(data), 0)
 
 
-# -- What frames say besides records comes back, may grow a tail, and is refused when short -------
+# -- Control messages round-trip, may have extra fields, and are rejected when truncated ----------
 
 
 BEAT = Beat(
@@ -178,28 +178,28 @@ MESSAGES: list[Any] = [
 
 
 @pytest.mark.parametrize("message", MESSAGES, ids=lambda m: type(m).__name__)
-def test_a_message_comes_back(message):
+def test_message_round_trips_and_ignores_extra_fields(message):
     body = message.encode()
     assert type(message).decode(body) == message
     assert type(message).decode(body + b"fields of a later version") == message
 
 
 @pytest.mark.parametrize("message", MESSAGES, ids=lambda m: type(m).__name__)
-def test_a_short_one_is_refused(message):
+def test_truncated_message_is_rejected(message):
     body = message.encode()
     for end in range(0, len(body), 1 + len(body) // 200):
         if isinstance(message, Hello) and len(body) - end in (len(message.mark) + 3, 3, 2, 1):
-            continue  # as earlier versions have it
+            continue  # a valid HELLO of an earlier version
         with pytest.raises(BadFrame):
             type(message).decode(body[:end])
 
 
-def test_an_earlier_version_tells_no_mark():
+def test_hello_of_an_earlier_version_has_no_secret_fingerprint():
     told = Hello(1, 2, 3, 4, (1, 2), knows_dids=False)
     assert Hello.decode(told.encode()) == told
 
 
-def test_0_1_0_does_not_know_opensips_dids():
+def test_hello_capabilities_default_to_off_for_earlier_versions():
     told = Hello(1, 2, 3, 4, (1, 2), b"mark of a secret")
     assert Hello.decode(told.encode()).knows_dids
     assert not Hello.decode(told.encode()[:-3]).knows_dids
@@ -209,14 +209,14 @@ def test_0_1_0_does_not_know_opensips_dids():
     assert Hello.decode(told._replace(later=(4, 5)).encode()[:-3]).later == ()
 
 
-def test_sums_of_other_buckets_are_refused():
+def test_sync_request_with_another_bucket_count_is_rejected():
     body = bytearray(MESSAGES[3].encode())
     body[8] ^= 1
     with pytest.raises(BadFrame, match="buckets"):
         SyncAsk.decode(bytes(body))
 
 
-def test_bounds_of_a_beat():
+def test_heartbeat_size_limits():
     neighbours = tuple((number, True) for number in range(1, bounds.CLUSTER_NODES + 1))
     tags = tuple((f"tag{number}", number, 0) for number in range(bounds.CLUSTER_TAGS))
     tags = (*tags[1:], ("é" * (bounds.TAG_NAME_BYTES // 2), 1, 0))
@@ -232,20 +232,20 @@ def test_bounds_of_a_beat():
             Beat.decode(wrong.encode())
 
 
-def test_a_tag_that_is_no_text_is_refused():
+def test_tag_name_with_invalid_utf8_is_rejected():
     body = BEAT.encode().replace(b"vip", b"v\xffp")
     with pytest.raises(BadFrame, match="no text"):
         Beat.decode(body)
 
 
-def test_bounds_of_counts():
+def test_counts_frame_size_limit():
     most = tuple((1, b"%d" % number, 1) for number in range(bounds.COUNTS_PER_FRAME))
     assert CountsTold.decode(CountsTold(most).encode()).counts == most
     with pytest.raises(BadFrame):
         CountsTold.decode(CountsTold((*most, (1, b"one more", 1))).encode())
 
 
-def test_bounds_of_places():
+def test_channel_quota_frame_size_limits():
     one = ToldPlaces(b"north", 4, 30, Need(15, 14, 2), 1)
     most = PlacesTold(1, 2, 3, 2, (one,) * bounds.COUNTS_PER_FRAME)
     orders = Allotting(3, (Allotted(b"north", 5, 16),) * bounds.COUNTS_PER_FRAME)
@@ -257,7 +257,7 @@ def test_bounds_of_places():
         Allotting.decode(orders._replace(orders=orders.orders * 2).encode())
 
 
-def test_the_question_of_a_snapshot():
+def test_request_id_is_read_from_a_snapshot_frame():
     assert question_of(b"\x07" + bytes(7) + b"records") == 7
     with pytest.raises(BadFrame):
         question_of(b"short")

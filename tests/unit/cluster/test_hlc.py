@@ -1,4 +1,4 @@
-"""Versions only ever rise, whatever the wall clock does."""
+"""The hybrid logical clock: versions always increase, whatever the wall clock does."""
 
 import pytest
 from hypothesis import given
@@ -19,7 +19,7 @@ def test_a_version_is_milliseconds_and_counter():
     assert (milliseconds(third), counter(third)) == (1001, 0)
 
 
-def test_a_wall_clock_that_goes_back_costs_nothing_but_counter():
+def test_wall_clock_going_back_only_increments_the_counter():
     clock = HybridClock()
     before = clock.tick(5_000)
     assert clock.tick(10) == before + 1
@@ -33,7 +33,7 @@ def test_a_full_counter_carries_into_the_milliseconds():
     assert (milliseconds(version), counter(version)) == (8, 0)
 
 
-def test_the_floor_is_passed_even_by_a_slow_clock():
+def test_tick_exceeds_the_floor_even_with_a_slow_clock():
     clock = HybridClock()
     floor = 9_000 << 16 | 5
     assert clock.tick(1_000, floor) == floor + 1
@@ -43,7 +43,7 @@ def test_the_floor_is_passed_even_by_a_slow_clock():
 @pytest.mark.parametrize(
     ("lead", "adopted"), [(0, True), (60_000, True), (60_001, False), (10**9, False)]
 )
-def test_a_peer_may_lead_only_so_far(lead, adopted):
+def test_peer_version_is_adopted_only_within_max_lead(lead, adopted):
     clock = HybridClock(max_lead_ms=60_000)
     mine = clock.tick(1_000)
     theirs = (1_000 + lead) << 16 | 3
@@ -58,21 +58,21 @@ def test_an_older_version_changes_nothing():
     assert clock.last == mine
 
 
-def test_there_is_a_last_version():
+def test_tick_after_the_last_version_raises():
     clock = HybridClock()
     assert clock.tick(1, LAST - 1) == LAST
     with pytest.raises(ClockExhausted):
         clock.tick(1)
 
 
-def test_a_negative_lead_is_refused():
+def test_negative_max_lead_is_rejected():
     with pytest.raises((ValueError, OverflowError)):
         HybridClock(max_lead_ms=-1)
     assert HybridClock(max_lead_ms=0).observe(7 << 16, 7)
 
 
 @given(st.lists(st.tuples(WALLS, st.integers(0, 2**63)), min_size=1, max_size=50))
-def test_ticks_rise_above_everything(steps):
+def test_tick_exceeds_previous_version_floor_and_wall_clock(steps):
     clock = HybridClock()
     previous = 0
     for wall, floor in steps:
@@ -84,7 +84,7 @@ def test_ticks_rise_above_everything(steps):
 
 
 @given(st.lists(st.tuples(st.booleans(), WALLS, WALLS), max_size=50))
-def test_what_was_observed_stays_below_the_next_tick(steps):
+def test_tick_exceeds_every_observed_version(steps):
     clock = HybridClock()
     seen = 0
     for observes, wall, theirs in steps:

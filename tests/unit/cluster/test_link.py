@@ -1,4 +1,4 @@
-"""Following a peer is a table; sending to it has a window, and a backlog of the last changes."""
+"""Replication links: the receiver's state table, the send window and the change backlog."""
 
 from __future__ import annotations
 
@@ -15,19 +15,19 @@ from proxy.cluster.settings import Pace
 PACE = Pace()
 
 
-def test_every_event_has_its_place_in_every_state():
+def test_state_table_covers_every_state_and_event():
     assert set(TABLE) == set(LinkState)
     for row in TABLE.values():
         assert len(row) == len(LinkEvent)
 
 
 @pytest.mark.parametrize("state", LinkState)
-def test_a_lost_peer_is_down_and_the_rest_waits_for_a_greeting(state):
+def test_lost_peer_is_down_and_restarted_peer_needs_a_handshake(state):
     assert TABLE[state][LinkEvent.LOST] == LinkState.DOWN
     assert TABLE[state][LinkEvent.REBORN] in (LinkState.DOWN, LinkState.GREETING)
 
 
-def test_only_a_resumption_or_a_comparison_makes_it_whole():
+def test_only_resume_or_comparison_leads_to_following():
     ways = {
         (state, event)
         for state in LinkState
@@ -40,7 +40,7 @@ def test_only_a_resumption_or_a_comparison_makes_it_whole():
     }
 
 
-def test_what_was_once_whole_can_be_resumed_until_something_is_missed():
+def test_complete_stream_is_resumable_until_a_change_is_missed():
     following = Following()
     for event in (LinkEvent.UP, LinkEvent.FRESH):
         following.handle(event)
@@ -61,7 +61,7 @@ def test_what_was_once_whole_can_be_resumed_until_something_is_missed():
     ("after", "upto", "verdict"),
     [(10, 12, 1), (8, 12, 1), (8, 10, 0), (3, 5, 0), (11, 12, -1), (10, 10, 0), (10, 9, -1)],
 )
-def test_a_batch_is_next_or_known_or_too_early(after, upto, verdict):
+def test_batch_is_classified_as_next_duplicate_or_early(after, upto, verdict):
     following = Following()
     following.position = 10
     assert following.judge(after, upto) == verdict
@@ -73,7 +73,7 @@ def started(window: int = 2) -> Sending:
     return sending
 
 
-def test_the_window_bounds_what_is_under_way():
+def test_window_limits_frames_in_flight():
     sending = started()
     sending.note_sent(1, 0)
     sending.note_sent(3, 0)
@@ -86,7 +86,7 @@ def test_the_window_bounds_what_is_under_way():
     assert not sending.may_send(9), "no credit"
 
 
-def test_what_is_not_acknowledged_is_overdue_each_time_later():
+def test_unacknowledged_frames_are_resent_with_backoff():
     sending = started()
     sending.note_sent(1, 100)
     assert not sending.overdue(100 + PACE.resend - 1)
@@ -104,7 +104,7 @@ def test_what_is_not_acknowledged_is_overdue_each_time_later():
     assert not sending.overdue(now + 10**6)
 
 
-def test_an_acknowledgement_is_due_since_the_first_frame_that_lacks_one():
+def test_ack_wait_is_measured_from_the_first_unacknowledged_frame():
     sending = started(4)
     assert sending.waits_ms(50) == 0
     sending.note_sent(1, 100)
@@ -119,11 +119,11 @@ def test_an_acknowledgement_is_due_since_the_first_frame_that_lacks_one():
     sending.acknowledge(2, 4, True, 1_700)
     assert sending.waits_ms(9_000) == 0
     sending.note_sent(3, 2_000)
-    assert sending.rewind(5, 2_100)  # it has had more by another way
+    assert sending.rewind(5, 2_100)  # the peer received more by another path
     assert sending.waits_ms(9_000) == 0
 
 
-def test_who_begins_anew_is_treated_as_one_that_was_never_there():
+def test_begin_resets_all_sending_state():
     known, new = started(), started()
     known.note_sent(1, 0)
     known.acknowledge(1, 2, True, 5)
@@ -140,7 +140,7 @@ def test_who_begins_anew_is_treated_as_one_that_was_never_there():
     assert (known.waits_ms(9_000), known.under_way, known.whole) == (0, 0, False)
 
 
-def test_an_acknowledgement_that_was_on_its_way_spares_what_was_to_be_sent_again():
+def test_late_ack_cancels_a_pending_retransmission():
     sending = started(4)
     for upto in (1, 2, 3):
         sending.note_sent(upto, 0)
@@ -151,7 +151,7 @@ def test_an_acknowledgement_that_was_on_its_way_spares_what_was_to_be_sent_again
     assert not sending.may_send(3)
 
 
-def test_many_complaints_rewind_once():
+def test_repeated_nacks_rewind_only_once():
     sending = started()
     sending.note_sent(4, 1000)
     assert sending.rewind(0, 1000)
@@ -170,11 +170,11 @@ def test_an_old_acknowledgement_changes_nothing():
     assert (sending.acked, sending.sent, sending.under_way) == (4, 4, 0)
 
 
-# -- The last changes in order --------------------------------------------------------------------
+# -- The change backlog ---------------------------------------------------------------------------
 
 
 @given(st.integers(1, 9), st.integers(0, 40), st.data())
-def test_it_is_the_end_of_a_list(most, length, data):
+def test_backlog_behaves_like_the_tail_of_a_list(most, length, data):
     backlog = Backlog(most)
     notes = [(1, b"%d" % number) for number in range(length)]
     for note in notes:
@@ -185,7 +185,7 @@ def test_it_is_the_end_of_a_list(most, length, data):
     assert backlog.since(position, limit) == notes[position : position + limit]
 
 
-def test_what_it_has_forgotten_takes_no_memory():
+def test_backlog_frees_evicted_entries():
     backlog, notes = Backlog(1_500), [(1, b"%0200d" % number) for number in range(700)]
     many = b"".join(note_of(*note) for note in notes)
     tracemalloc.start()
@@ -198,7 +198,7 @@ def test_what_it_has_forgotten_takes_no_memory():
     assert backlog.since(backlog.tail, 900) == (notes * 3)[-1_500:-600]
 
 
-def test_what_it_has_forgotten_cannot_be_followed():
+def test_reading_an_evicted_position_raises():
     backlog = Backlog(2)
     for _ in range(3):
         backlog.add(1, b"a")
@@ -206,7 +206,7 @@ def test_what_it_has_forgotten_cannot_be_followed():
         backlog.since(0, 1)
 
 
-def test_after_a_skip_everybody_begins_anew():
+def test_skip_empties_the_backlog():
     backlog = Backlog(4)
     backlog.add(1, b"a")
     backlog.skip()

@@ -1,4 +1,4 @@
-"""Who is there, how each is reached, and what a cluster says of itself."""
+"""Cluster membership, next-hop selection and status output."""
 
 from __future__ import annotations
 
@@ -40,13 +40,13 @@ def members(rerouting: bool = True) -> Membership:
         ({"tags": ("",)}, "name is too long or empty"),
     ],
 )
-def test_what_is_wrong_with_a_cluster_is_said(settings, said):
+def test_invalid_cluster_settings_are_reported(settings, said):
     wrong = Settings(**{"node": 1, **settings}).mistakes()
     assert len(wrong) == (said != "")
     assert said in "".join(wrong)
 
 
-def test_who_is_silent_is_not_heard():
+def test_peer_times_out_without_heartbeats():
     known = members()
     known.hear(2, 1, beat((1, True)), 1000, 0)
     known.set_peers((2, 3), {3: 9})
@@ -55,7 +55,7 @@ def test_who_is_silent_is_not_heard():
     assert not known.hears(3, 0)
 
 
-def test_the_lowest_node_that_reaches_another_is_its_next_hop():
+def test_next_hop_is_chosen_by_priority_then_lowest_node_id():
     known = members()
     known.hear(4, 1, beat((1, True), (2, True)), 0, 0)
     known.hear(3, 1, beat((1, True), (2, True)), 0, 0)
@@ -69,14 +69,14 @@ def test_the_lowest_node_that_reaches_another_is_its_next_hop():
     assert known.next_hop(9, 0) == UNREACHABLE
 
 
-def test_without_rerouting_there_is_only_the_direct_way():
+def test_without_rerouting_only_direct_links_are_used():
     known = members(rerouting=False)
     known.hear(3, 1, beat((1, True), (2, True)), 0, 0)
     assert known.next_hop(2, 0) == UNREACHABLE
     assert known.next_hop(3, 0) == 3
 
 
-def test_clocks_are_compared():
+def test_clock_offsets_of_peers_are_tracked():
     known = members()
     known.hear(2, 1, beat(wall=5_000), 0, 8_000)
     known.hear(3, 1, beat(wall=8_100), 0, 8_000)
@@ -86,10 +86,10 @@ def test_clocks_are_compared():
     assert known.lead_ms(2, 9_000_000) == 9_000_000
 
 
-# -- What a cluster says of itself ----------------------------------------------------------------
+# -- Status output --------------------------------------------------------------------------------
 
 
-def test_opensips_shapes():
+def test_clusterer_commands_use_the_opensips_format():
     trio = Trio(3, names={1: "usrloc-contact-repl", 3: "dialog-dlg-repl"})
     cluster = trio.clusters[1]
     assert status.clusterer_list_cap(cluster)["Capabilities"] == [
@@ -127,7 +127,7 @@ def test_opensips_shapes():
     assert nodes[2] == {"node_id": 3, "Neighbours": []}, "nobody knows whom it hears"
 
 
-def test_the_states_of_a_link():
+def test_link_states_are_reported():
     trio = Trio(2)
     trio.run(7000)
     trio.keep = lambda s, t, frame: (s, t) != (1, 2)
@@ -147,7 +147,7 @@ def test_the_states_of_a_link():
     assert status.link_state(cluster, cluster.links[2], trio.now) == "Down"
 
 
-def test_it_explains_itself():
+def test_cluster_status_reports_peer_state_and_lag():
     trio = Trio(2)
     trio.skew_ms[1] = 300
     trio.run(7000)
@@ -183,7 +183,7 @@ def test_it_explains_itself():
         assert [unheard[each] for each in fields] == [None] * 4
 
 
-def test_it_says_what_is_not_well():
+def test_cluster_status_reports_problems():
     trio = Trio(3, cluster=7, tables=(3,), later=(1,), mark=b"the same on all.")
     trio.keep = lambda source, target, frame: {source, target} != {1, 2}
     trio.clusters[2].comparison.declare("")

@@ -1,4 +1,4 @@
-"""The merge has one result, whatever the order (R11)."""
+"""Merging replicated records gives the same result in any order (R11)."""
 
 from itertools import pairwise
 
@@ -10,7 +10,7 @@ from proxy.cluster.store import Horizon
 from proxy.versions.record_codec import joined
 
 FORM = WholeForm()
-VERSIONS = st.integers(1, 5)  # few, so that they meet
+VERSIONS = st.integers(1, 5)  # few values, so that they collide
 BODIES = st.one_of(
     st.builds(make, VERSIONS, st.integers(1, 3), st.binary(max_size=2), st.integers(0, 3)),
     st.builds(tombstone, VERSIONS, st.integers(1, 3)),
@@ -36,7 +36,7 @@ def test_merge_is_idempotent(a, b):
 
 
 @given(BODIES, BODIES)
-def test_what_is_newer_changes_the_stamps(a, b):
+def test_newer_version_changes_the_stamps(a, b):
     assert FORM.sound(a)
     merged = FORM.merge(a, b)
     assert FORM.newest(merged) == max(FORM.newest(a), FORM.newest(b))
@@ -44,13 +44,13 @@ def test_what_is_newer_changes_the_stamps(a, b):
         assert FORM.stamps(a) != FORM.stamps(b)
 
 
-def test_the_version_decides_then_the_origin_then_the_tombstone_then_the_bytes():
+def test_merge_orders_by_version_origin_tombstone_then_bytes():
     rising = [make(1, 2, b"z"), make(1, 256, b"a"), make(1, 256, b"b"), tombstone(1, 256)]
     for loser, winner in pairwise([*rising, make(256, 1, b"")]):
         assert FORM.merge(loser, winner) == winner
 
 
-def test_a_tombstone_is_dead():
+def test_tombstone_has_a_dead_stamp_and_no_payload():
     live, dead = FORM.stamps(make(7, 1, b"x"))
     assert (live != 0, dead) == (True, 0)
     live, dead = FORM.stamps(tombstone(7, 1))
@@ -59,12 +59,12 @@ def test_a_tombstone_is_dead():
     assert payload_of(tombstone(7, 1)) is None
 
 
-def test_unsound_bodies_are_refused():
+def test_malformed_bodies_are_rejected():
     for body in (b"", bytes(15), make(0, 1, b""), make(1, 0, b""), tombstone(1, 1) + b"x"):
         assert not FORM.sound(body)
 
 
-def test_a_replica_runs_out_after_its_grace():
+def test_replica_expires_after_its_grace_period():
     body = make(7, 1, b"x", expires=100)
     assert FORM.prune(body, 1, 99, 5, 0) is body
     assert FORM.prune(body, 1, 100, 5, 0) is None
@@ -73,13 +73,13 @@ def test_a_replica_runs_out_after_its_grace():
     assert FORM.prune(make(7, 1, b"x"), 1, 10**9, 0, 10**9) is not None
 
 
-def test_a_tombstone_goes_when_it_is_old_enough():
+def test_old_tombstone_is_pruned():
     body = tombstone(7, 1)
     assert FORM.prune(body, 1, 10**9, 0, 7) is body
     assert FORM.prune(body, 1, 10**9, 0, 8) is None
 
 
-def test_what_ran_out_is_not_taken_back_but_still_replaces():
+def test_expired_record_is_not_inserted_but_replaces_an_older_one():
     horizon = Horizon(2, 200, 5, 0)
     over = make(7, 1, b"short", expires=100)
     assert joined(FORM, None, over, horizon) is None

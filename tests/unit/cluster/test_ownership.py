@@ -1,4 +1,4 @@
-"""Tags, counts, who takes part, and what is old enough to be forgotten."""
+"""Tombstone retention and the grace period for replicated records."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from proxy.cluster.settings import Pace
 from tests.unit.cluster.trio import WALL, Trio
 
 
-def test_tombstones_stay_until_everybody_has_them(pair):
+def test_tombstones_are_kept_until_all_nodes_have_them(pair):
     pace = Pace(longest_life_s=0, tombstone_least_s=1)
     trio = Trio(3, pace=pace, max_lead_ms=100)
     trio.run(7000)
@@ -24,7 +24,7 @@ def test_tombstones_stay_until_everybody_has_them(pair):
     assert replication.tombstones_before(WALL + trio.now) > version
 
 
-def test_grace_grows_with_the_difference_of_clocks(pair):
+def test_grace_period_grows_with_clock_offset(pair):
     replication = pair.clusters[1].replication
     assert replication.grace_s(2) == 5
     pair.clusters[1].membership.peers[2].offset_ms = -3_200

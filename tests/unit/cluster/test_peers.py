@@ -1,4 +1,4 @@
-"""Peers with a valid key that lie, have another secret, or are of a later version."""
+"""Authenticated peers that send invalid frames, have another secret or run a newer version."""
 
 from __future__ import annotations
 
@@ -84,18 +84,18 @@ def test_hostile_frames_change_nothing(pair, index):
     assert refused == (0 if index in (5, 6, 7, 8, 11) else 1)
 
 
-# -- Nodes whose [node] secret is not the same could not go on with each other's calls ------------
+# -- Nodes with different [node] secrets could not continue each other's calls --------------------
 
 
 def with_marks(first: bytes, second: bytes) -> Trio:
-    """Two nodes that have been started with these marks of their secrets."""
+    """Return two nodes started with the given secret fingerprints."""
     pair = Trio(mark=first)
     pair.settings = {"mark": second}
     pair.boot(2)
     return pair
 
 
-def test_nodes_with_other_secrets_stay_apart_and_say_so():
+def test_nodes_with_different_secrets_do_not_sync_and_report_it():
     pair = with_marks(secret_mark(b"one", 1), secret_mark(b"another", 1))
     pair.put(1, b"call")
     pair.run(125_000, 50)
@@ -120,7 +120,7 @@ def test_nodes_with_other_secrets_stay_apart_and_say_so():
 
 @pytest.mark.parametrize("first", [b"", secret_mark(b"one", 1)])
 @pytest.mark.parametrize("second", [b"", secret_mark(b"one", 1)])
-def test_an_earlier_version_is_not_asked_for_its_secret(first, second):
+def test_earlier_version_needs_no_secret_fingerprint(first, second):
     pair = with_marks(first, second)
     pair.put(1, b"call")
     pair.run(8_000)
@@ -128,19 +128,18 @@ def test_an_earlier_version_is_not_asked_for_its_secret(first, second):
     assert all(cluster.comparison.is_synced() for cluster in pair.clusters.values())
 
 
-def test_the_mark_is_that_of_the_protocol():
-    """Other implementations have to make the same."""
+def test_secret_fingerprint_matches_the_protocol():
+    """Other implementations must compute the same value."""
     told = b"sipherd: which secret a node has\x02\x01"
     assert secret_mark(b"key", 0x102) == hmac.digest(b"key", told, "sha256")[:16]
     assert secret_mark(b"key", 1) != secret_mark(b"key", 2)
 
 
-# -------------------------------------------------------------------------------------------------
-# A rolling upgrade: a node of this version with one of a later, which says more than we know.
+# Rolling upgrade: this version peers with a newer one that sends unknown fields and frames.
 
 
 class Upgrade(Trio):
-    """Node 1 is of the later version: what it sends is longer, and some of it unheard of."""
+    """A cluster whose node 1 runs a newer version and sends longer and unknown frames."""
 
     def carry(self, source: int, target: int, data: bytes) -> None:
         for each in later(data) if source == 1 else [data]:
@@ -148,8 +147,8 @@ class Upgrade(Trio):
 
 
 @pytest.mark.parametrize("stream", ["version-1.txt", "later-minor.txt"])
-def test_what_was_recorded_is_understood(stream):
-    """A node of some day, whose peer is of the version of the recording, or of a later minor."""
+def test_recorded_stream_is_replayed_correctly(stream):
+    """The current code peers with the recorded version, or with a later minor version."""
     frames, came_of_it = load(stream)
     player = Player()
     assert player.play(frames[:-1]) == len(frames) - 1
@@ -186,14 +185,14 @@ def test_two_versions_share_a_cluster():
     assert two.wire.tallies["unknown_frames"] > 10
 
 
-def test_what_a_later_version_sends_is_read_as_ours():
+def test_frame_of_a_later_version_is_decoded():
     frame = Frame(FrameKind.BEAT, 1, 1, 2, 3, 4, b"body")
     read = decode(longer(encode(frame)))
     assert (read.kind, read.sender, read.epoch, read.sequence) == (FrameKind.BEAT, 1, 3, 4)
     assert read.body == b"body" + MORE
 
 
-def test_an_earlier_version_is_refused():
+def test_frame_version_zero_is_rejected():
     data = bytearray(longer(encode(Frame(FrameKind.BEAT, 1, 1, 2, 3, 4))))
     data[2] = 0
     data[40:44] = crc32(bytes(data[:40])).to_bytes(4, "little")

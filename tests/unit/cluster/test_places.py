@@ -1,4 +1,7 @@
-"""Nodes divide the places on gateways: all of them, none twice, whoever is short, silent or new."""
+"""Dividing gateway channels into per-node quotas: every channel is assigned exactly once.
+
+This must hold when nodes run out of channels, become unreachable or join.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +28,7 @@ LEASE = Pace().lease
 
 
 class Nodes(Trio):
-    """Nodes that all have places."""
+    """A simulated cluster in which every node has gateways with channel limits."""
 
     def __init__(self, nodes: int = 2) -> None:
         super().__init__(nodes, mark=MARK)
@@ -49,7 +52,7 @@ def nothing(source: int, target: int, frame: Frame) -> bool:
     return False
 
 
-def test_orders_that_get_lost_are_repeated():
+def test_lost_quota_assignments_are_retransmitted():
     cluster = Nodes()
     cluster.keep = lose(FrameKind.ALLOT)
     cluster.run(SOON)
@@ -61,7 +64,7 @@ def test_orders_that_get_lost_are_repeated():
 
 
 @pytest.mark.parametrize("in_a_frame", [1, COUNTS_PER_FRAME])
-def test_all_open_orders_are_repeated_within_a_second(in_a_frame, monkeypatch):
+def test_all_pending_assignments_are_retransmitted_within_a_second(in_a_frame, monkeypatch):
     monkeypatch.setattr("proxy.limits.bounds.COUNTS_PER_FRAME", in_a_frame)
     cluster = Nodes(3)
     for places in cluster.places.values():
@@ -73,7 +76,7 @@ def test_all_open_orders_are_repeated_within_a_second(in_a_frame, monkeypatch):
     assert [each.shares for each in cluster.places.values()] == [{NORTH: 1, b"south": 2}] * 3
 
 
-def test_the_leader_answers_at_once_for_all_gateways_that_it_is_told_of():
+def test_leader_assigns_quotas_for_all_reported_gateways_at_once():
     cluster = Nodes()
     cluster.run(SOON, 50)
     entries = tuple(ToldPlaces(name, 0, 4, Need(0, 0), 0) for name in (b"new", b"newer"))
@@ -84,7 +87,7 @@ def test_the_leader_answers_at_once_for_all_gateways_that_it_is_told_of():
     assert said == Allotting(session, (Allotted(b"new", 1, 4), Allotted(b"newer", 1, 4)))
 
 
-def test_a_good_bye_of_a_later_version_frees_the_places_too():
+def test_bye_frame_of_a_later_version_also_frees_the_quota():
     cluster = Nodes()
     cluster.run(SOON, 50)
     del cluster.clusters[2]
@@ -93,7 +96,7 @@ def test_a_good_bye_of_a_later_version_frees_the_places_too():
     assert cluster.shares() == [PLACES]
 
 
-def test_orders_that_were_overtaken_change_nothing():
+def test_stale_quota_assignments_are_ignored():
     cluster = Nodes()
     cluster.run(SOON)
     for number in (2, 1):
@@ -111,7 +114,7 @@ def test_orders_that_were_overtaken_change_nothing():
         assert cluster.shares() == shares
 
 
-def test_two_halves_keep_to_their_shares_until_the_lease_is_over():
+def test_split_brain_halves_keep_their_quotas_until_the_lease_expires():
     cluster = Nodes()
     cluster.run(LEASE, 100)
     cluster.keep = nothing
@@ -132,7 +135,7 @@ def test_two_halves_keep_to_their_shares_until_the_lease_is_over():
         assert cluster.shares() == shares, "they are of before"
 
 
-def test_who_followed_another_leader_follows_the_one_that_goes_on():
+def test_nodes_follow_one_leader_after_a_partition_heals():
     cluster = Nodes(3)
     cluster.run(SOON)
     cluster.keep = lambda source, target, frame: 1 not in (source, target)
@@ -143,7 +146,7 @@ def test_who_followed_another_leader_follows_the_one_that_goes_on():
     assert sum(cluster.shares()) == PLACES
 
 
-def test_of_three_leaders_who_meet_the_lowest_is_followed_at_once():
+def test_lowest_of_three_leaders_is_followed_at_once():
     cluster = Nodes(3)
     cluster.keep = nothing
     cluster.run(2 * SOON, 100)
@@ -158,8 +161,8 @@ def test_of_three_leaders_who_meet_the_lowest_is_followed_at_once():
     assert followed == ["node 3 divides them", "node 1 divides them"]
 
 
-def test_what_an_unreachable_node_holds_is_nobodys_until_its_own_lease_is_over():
-    """Also where it followed a leader that is gone."""
+def test_quota_of_an_unreachable_node_is_reserved_until_its_lease_expires():
+    """This holds even if the node's leader is gone too."""
     cluster = Nodes(3)
     cluster.run(SOON)
     before = cluster.shares()[1]
@@ -171,7 +174,7 @@ def test_what_an_unreachable_node_holds_is_nobodys_until_its_own_lease_is_over()
     assert cluster.shares()[1] == PLACES
 
 
-def test_what_several_unreachable_nodes_hold_adds_up():
+def test_quotas_of_several_unreachable_nodes_add_up():
     cluster = Nodes(3)
     cluster.run(SOON, 50)
     cluster.keep = nothing
@@ -180,7 +183,7 @@ def test_what_several_unreachable_nodes_hold_adds_up():
     assert ("places on gateways", "node 1 divides them") in cluster.clusters[3].events()
 
 
-def test_who_has_removed_its_leader_leaves_the_places_of_its_calls_alone():
+def test_calls_of_a_removed_leader_keep_their_channels():
     cluster = Nodes()
     cluster.run(SOON, 50)
     cluster.places[2].left[NORTH] = 2
@@ -189,7 +192,7 @@ def test_who_has_removed_its_leader_leaves_the_places_of_its_calls_alone():
     assert cluster.shares()[1] == PLACES - 2
 
 
-def test_the_calls_of_a_node_that_was_never_heard_keep_their_places():
+def test_calls_of_a_node_never_seen_keep_their_channels():
     cluster = Nodes()
     del cluster.clusters[2]
     cluster.places[1].left[NORTH] = 2
@@ -197,7 +200,7 @@ def test_the_calls_of_a_node_that_was_never_heard_keep_their_places():
     assert cluster.shares() == [PLACES - 2]
 
 
-def test_a_place_that_is_filled_while_it_is_taken_away_is_not_given_to_another():
+def test_channel_taken_during_a_quota_reduction_is_not_reassigned():
     cluster = Nodes()
     cluster.run(SOON, 50)
     session, places = cluster.clusters[2].sharing._session, cluster.places[2]
@@ -207,7 +210,7 @@ def test_a_place_that_is_filled_while_it_is_taken_away_is_not_given_to_another()
     assert [each.need for each in told.places] == [Need(0, 1)]
 
 
-def test_the_word_of_the_latest_session_holds():
+def test_report_of_the_latest_session_wins():
     cluster = Nodes()
     cluster.run(SOON, 50)
     for session, calls in ((9, 5), (8, 0)):
@@ -218,7 +221,7 @@ def test_the_word_of_the_latest_session_holds():
     assert cluster.clusters[1].sharing.allotment.peers[2].held(NORTH) >= 5
 
 
-def test_only_the_leader_gives_orders_and_only_for_this_session():
+def test_only_the_leader_assigns_quotas_and_only_for_this_session():
     cluster = Nodes(3)
     cluster.run(SOON)
     shares = cluster.shares()
@@ -231,18 +234,18 @@ def test_only_the_leader_gives_orders_and_only_for_this_session():
         assert (cluster.shares() != shares) == is_taken
 
 
-def test_calls_that_a_dead_node_has_left_keep_their_places():
+def test_calls_left_by_a_dead_node_keep_their_channels():
     cluster = Nodes(3)
     cluster.run(SOON)
     del cluster.clusters[1]
-    for number, left in ((2, 1), (3, 2)):  # one has not heard yet that the other call has ended
+    for number, left in ((2, 1), (3, 2)):  # one node does not know yet that a call has ended
         cluster.places[number].left[NORTH] = left
     cluster.run(LEASE + 3 * SOON, 100)
     assert sum(cluster.shares()) == PLACES - 2
 
 
 @pytest.mark.parametrize("number", [1, 2])
-def test_who_has_stopped_needs_no_places_until_it_is_back(number):
+def test_stopped_node_releases_its_quota_until_it_restarts(number):
     cluster = Nodes()
     cluster.run(SOON)
     cluster.leave(number, idle=True)
@@ -254,7 +257,7 @@ def test_who_has_stopped_needs_no_places_until_it_is_back(number):
     assert min(cluster.shares()) > 0
 
 
-def test_who_leaves_workers_behind_keeps_its_share():
+def test_leaving_node_with_running_workers_keeps_its_quota():
     cluster = Nodes()
     cluster.run(SOON)
     shares = cluster.shares()
@@ -264,7 +267,7 @@ def test_who_leaves_workers_behind_keeps_its_share():
 
 
 @pytest.mark.parametrize("number", [1, 2])
-def test_a_node_that_is_started_anew_keeps_the_places_of_its_calls(number):
+def test_restarted_node_keeps_the_channels_of_its_calls(number):
     cluster = Nodes()
     cluster.run(SOON)
     for _ in range(3):
@@ -276,8 +279,8 @@ def test_a_node_that_is_started_anew_keeps_the_places_of_its_calls(number):
     assert cluster.places[number].call(NORTH)
 
 
-def test_a_clusterer_that_begins_anew_leaves_its_workers_no_more_than_it_has():
-    """They go on with the share of before until it says another one."""
+def test_clusterer_restart_never_oversubscribes_the_gateway():
+    """Workers keep using the previous quota until the new clusterer sets another."""
     cluster = Nodes()
     cluster.run(SOON)
     for number in (2, 1):
@@ -292,7 +295,7 @@ def test_a_clusterer_that_begins_anew_leaves_its_workers_no_more_than_it_has():
     assert sum(cluster.shares()) == PLACES
 
 
-def test_nothing_is_divided_before_it_is_known_which_calls_there_are():
+def test_node_gets_no_quota_until_its_calls_are_known():
     cluster = Nodes()
     known = cluster.places[2].trunks
     cluster.places[2].trunks = lambda gone: None  # type: ignore[method-assign,assignment,return-value]
@@ -303,7 +306,7 @@ def test_nothing_is_divided_before_it_is_known_which_calls_there_are():
     assert sum(cluster.shares()) == PLACES
 
 
-def test_the_places_of_a_node_that_was_removed_are_the_others():
+def test_quota_of_a_removed_node_is_redistributed():
     cluster = Nodes(3)
     cluster.keep = lose(FrameKind.ALLOT)
     cluster.run(SOON)
@@ -315,7 +318,7 @@ def test_the_places_of_a_node_that_was_removed_are_the_others():
     assert sum(cluster.shares()) == PLACES
 
 
-def test_a_leader_that_is_switched_off_and_on_at_once_is_followed_again():
+def test_leader_removed_and_readded_at_once_is_followed_again():
     cluster = Nodes()
     cluster.run(SOON)
     follower = cluster.clusters[2]
@@ -330,7 +333,7 @@ def test_a_leader_that_is_switched_off_and_on_at_once_is_followed_again():
 
 
 @pytest.mark.parametrize("number", [1, 2])
-def test_who_has_no_gateway_with_a_limit_holds_nobody_up(number):
+def test_node_without_limited_gateways_does_not_block_the_others(number):
     cluster = Nodes()
     cluster.places[number].limits = {}
     cluster.run(SOON)
@@ -338,27 +341,27 @@ def test_who_has_no_gateway_with_a_limit_holds_nobody_up(number):
 
 
 @pytest.mark.parametrize(("alone", "part"), [(1, 3), (3, 2)])
-def test_a_node_alone_begins_with_its_part(alone, part):
+def test_isolated_node_starts_with_an_equal_share(alone, part):
     cluster = Nodes(3)
     cluster.clusters = {alone: cluster.clusters[alone]}
     cluster.now = 10 * LEASE
     silence = Pace().silence
     for ms, share in ((silence, 0), (100, part), (LEASE - silence - 100, part), (100, PLACES)):
-        cluster.run(ms, 100)  # its first turn is after 100 ms
+        cluster.run(ms, 100)  # its first tick comes after 100 ms
         assert cluster.shares() == [share]
 
 
-def test_a_node_that_has_not_told_all_of_its_gateways_is_not_divided_for():
+def test_peer_is_not_a_follower_until_it_has_reported_all_gateways():
     peer, one = PeerState(1), ToldPlaces(NORTH, 3, 30, Need(5, 4, 0), 0)
     assert peer.held(NORTH) == 0
     peer.hear(PlacesTold(1, 7, 1, 2, (one,)))
-    peer.hear(PlacesTold(1, 7, 1, 1, (one,)))  # overtaken
+    peer.hear(PlacesTold(1, 7, 1, 1, (one,)))  # stale report
     assert not peer.follows(1, 7)
     peer.hear(PlacesTold(1, 7, 1, 1, (one._replace(name=b"south"),)))
     assert [peer.follows(*who) for who in ((1, 7), (1, 8), (2, 7))] == [True, False, False]
     peer.orders[NORTH] = Allotted(NORTH, 4, 9)
     assert (peer.is_open(NORTH), peer.held(NORTH)) == (True, 9)
-    peer.hear(PlacesTold(1, 7, 1, 1, (one._replace(serial=2),)))  # overtaken
+    peer.hear(PlacesTold(1, 7, 1, 1, (one._replace(serial=2),)))  # stale report
     assert peer.told[NORTH].serial == 3
     peer.hear(PlacesTold(1, 7, 1, 1, (one._replace(serial=4, need=Need(9, 4, 0)),)))
     assert (peer.is_open(NORTH), peer.held(NORTH)) == (False, 9)
@@ -366,14 +369,14 @@ def test_a_node_that_has_not_told_all_of_its_gateways_is_not_divided_for():
     assert peer.held(NORTH) == 4, "its calls, and no order that is done"
 
 
-def test_a_peer_cannot_fill_our_memory_with_gateways():
+def test_gateways_per_peer_are_limited():
     peer, one = PeerState(1), ToldPlaces(b"0", 3, 30, Need(5, 4, 0), 0)
     many = [one._replace(name=b"%d" % number) for number in range(GATEWAYS + 1)]
     peer.hear(PlacesTold(1, 7, 1, len(many), (*many, one._replace(need=Need(6, 4, 0)))))
     assert (len(peer.told), peer.held(b"0"), peer.follows(1, 7)) == (GATEWAYS, 6, True)
 
 
-def test_more_gateways_than_fit_into_a_frame_are_all_divided():
+def test_quotas_are_assigned_for_more_gateways_than_fit_in_a_frame():
     cluster, limits = Nodes(), {b"%d" % number: 2 for number in range(COUNTS_PER_FRAME + 1)}
     for places in cluster.places.values():
         places.limits = limits
@@ -382,7 +385,7 @@ def test_more_gateways_than_fit_into_a_frame_are_all_divided():
     assert not any(each.wire.tallies["bad_frames"] for each in cluster.clusters.values())
 
 
-def test_the_lowest_limit_holds():
+def test_lowest_configured_limit_applies():
     cluster = Nodes()
     cluster.run(SOON)
     cluster.places[2].limits = {**LIMITS, NORTH: 4}
@@ -391,7 +394,7 @@ def test_the_lowest_limit_holds():
 
 
 @pytest.mark.parametrize("number", [1, 2])
-def test_a_node_without_gateways_is_not_asked(number):
+def test_node_without_gateways_takes_no_part(number):
     cluster = Nodes()
     unused = cluster.places.pop(number)
     cluster.boot(number)
@@ -401,7 +404,7 @@ def test_a_node_without_gateways_is_not_asked(number):
     assert not cluster.clusters[number].wire.tallies["unknown_frames"]
 
 
-# -- How places are divided: nobody loses those of its calls, and little is moved -----------------
+# -- Quota calculation: calls in progress keep their channels, and few channels move --------------
 
 
 @pytest.mark.parametrize(
@@ -411,13 +414,14 @@ def test_a_node_without_gateways_is_not_asked(number):
         (31, [Need(0, 0), Need(16, 0), Need(0, 0)], [10, 11, 10]),
         (30, [Need(15, 12), Need(15, 9)], [15, 15]),  # good enough: 16 and 14 would be even
         (30, [Need(15, 15), Need(15, 1)], [22, 8]),
-        (30, [Need(15, 13), Need(15, 9)], [15, 15]),  # twice as many free ones is not yet much
-        (30, [Need(15, 11, 1), Need(15, 9)], [15, 15]),  # it has places for those it refused
-        (30, [Need(15, 14, 5), Need(15, 13, 5)], [15, 15]),  # nothing would be won
-        (30, [Need(10, 15), Need(15, 15)], [10, 15]),  # no further call would get a place
+        (30, [Need(15, 13), Need(15, 9)], [15, 15]),  # twice as many free channels is tolerated
+        (30, [Need(15, 11, 1), Need(15, 9)], [15, 15]),  # it has channels for the calls it rejected
+        (30, [Need(15, 14, 5), Need(15, 13, 5)], [15, 15]),  # moving channels would gain nothing
+        (30, [Need(10, 15), Need(15, 15)], [10, 15]),  # no additional call would get a channel
         (9, [Need(5, 5), Need(5, 5)], [4, 4]),
-        (30, [Need(15, 15, 9), Need(15, 11)], [19, 11]),  # who refused calls comes first
-        (30, [Need(15, 10, 9), Need(15, 9)], [20, 10]),  # more than it has places for
+        (30, [Need(15, 15, 9), Need(15, 11)], [19, 11]),  # a node that rejected calls has priority
+        # it rejected more calls than it has free channels
+        (30, [Need(15, 10, 9), Need(15, 9)], [20, 10]),
         (30, [Need(29, 29), Need(1, 0)], [29, 1]),
         (30, [Need(29, 29, 3), Need(1, 0)], [30, 0]),
         (30, [Need(15, 15, 50), Need(15, 15, 50)], [15, 15]),
@@ -427,17 +431,17 @@ def test_a_node_without_gateways_is_not_asked(number):
         (5, [], []),
     ],
 )
-def test_shares(places, needs, shares):
+def test_channels_are_divided_by_demand(places, needs, shares):
     assert divide(places, needs) == shares
 
 
-def test_what_others_still_hold_is_not_given():
+def test_channels_still_held_by_others_are_not_assigned():
     assert allot(30, [Need(15, 15), Need(15, 1)]) == [15, 8]
     assert allot(30, [Need(15, 15), Need(8, 1)]) == [22, 8]
     assert allot(10, [Need(15, 15), Need(15, 5)]) == [7, 2]
 
 
-def test_whatever_the_needs_it_comes_out_even():
+def test_quotas_never_exceed_the_limit_for_random_demand():
     chance = random.Random(5)
     for _ in range(3_000):
         needs = [

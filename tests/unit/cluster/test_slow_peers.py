@@ -1,4 +1,4 @@
-"""Nodes whose answers take longer than a question waits until it is asked again."""
+"""Peers whose responses take longer than the request retransmission interval."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ STEP_MS = 50
 
 
 class Slow(Trio):
-    """Seeds between which each frame takes its time, as on a machine that is too busy."""
+    """Seed nodes with a fixed delay on every frame, as on an overloaded machine."""
 
     def __init__(self, nodes: int, way_ms: int) -> None:
         super().__init__(nodes, pace=Pace(seed_wait=0))
@@ -39,7 +39,7 @@ class Slow(Trio):
 @pytest.mark.parametrize("way_ms", [300, 700])
 @pytest.mark.parametrize("count", [2, 4])
 @pytest.mark.parametrize("writes_ms", [0, 5_000])
-def test_nodes_meet_though_each_answer_comes_after_the_next_greeting(count, way_ms, writes_ms):
+def test_nodes_sync_although_each_welcome_arrives_after_the_next_hello(count, way_ms, writes_ms):
     nodes = Slow(count, way_ms)
     while nodes.now < writes_ms:
         nodes.put(1 + nodes.now // STEP_MS % count, b"call%d" % nodes.now)

@@ -1,4 +1,4 @@
-"""What is said of the other nodes, in words."""
+"""The human-readable replication status of peers."""
 
 from __future__ import annotations
 
@@ -13,11 +13,11 @@ from tests.unit.cluster.trio import Trio
 
 
 def said(trio: Trio) -> object:
-    """By node 1 of the others."""
+    """Return the status of the other nodes as reported by node 1."""
     return status.cluster_status(trio.clusters[1], trio.now)["nodes"]
 
 
-def test_who_has_all_of_ours_and_is_not_synced():
+def test_unsynced_peer_with_all_our_changes_is_catching_up():
     trio = Trio(2)
     trio.boot(1, seed=False)
     trio.run(8_000)
@@ -25,7 +25,7 @@ def test_who_has_all_of_ours_and_is_not_synced():
     assert said(trio) == {"node 2": "compares, catching up"}
 
 
-def test_who_confirms_nothing_is_behind_after_one_second_and_stuck_after_five(pair):
+def test_peer_without_acks_is_behind_after_1_s_and_stuck_after_5_s(pair):
     pair.keep = lambda source, target, frame: frame.kind != FrameKind.ACK
     pair.put(1, b"north")
     pair.run(1, 1)
@@ -40,7 +40,7 @@ def test_who_confirms_nothing_is_behind_after_one_second_and_stuck_after_five(pa
         assert said(pair) == {"node 2": words}
 
 
-def test_a_way_is_one_that_both_ends_can_use():
+def test_link_counts_only_if_it_works_in_both_directions():
     trio = Trio(3)
     trio.keep = lambda source, target, frame: (source, target) != (2, 1)
     trio.run(3_000)
@@ -64,7 +64,7 @@ def test_a_way_is_one_that_both_ends_can_use():
     assert [each["heard_ms_ago"] // 1_000 for each in peers] == [0, 3]
 
 
-def test_what_is_missing():
+def test_missing_changes_are_summarized_by_table():
     backlog = Backlog(5_000)
     for key in (b"a", b"b", b"a"):
         backlog.add(table_ids.LOCATION, key)

@@ -1,4 +1,4 @@
-"""Snapshots: whom to ask, whom to serve, and what is done when one fails."""
+"""Snapshots: choosing a donor, serving joining nodes and recovering from failures."""
 
 from __future__ import annotations
 
@@ -19,29 +19,29 @@ from tests.unit.cluster.trio import Trio
 ONE, OTHER = ((DESTINATIONS, key, make(1, 2, b"")) for key in (b"one", b"other"))
 
 
-def test_joiners_ask_the_synced_node_with_the_least_to_do():
+def test_joiner_chooses_the_least_loaded_synced_donor():
     assert choose_donor(8, [1, 2], {2, 3}, {2: 1, 3: 0}, False) == 3
     assert choose_donor(9, [1, 2], set(), {}, False) in (1, 2)
     assert choose_donor(9, [], set(), {}, False) == 0
 
 
-def test_joiners_spread():
+def test_joiners_spread_across_donors():
     assert {choose_donor(node, [], {1, 2, 3}, {}, False) for node in (4, 5, 6)} == {1, 2, 3}
 
 
-def test_with_a_baseline_it_asks_those_it_lacks_something_of():
+def test_node_with_a_baseline_asks_only_peers_it_lacks_changes_from():
     assert choose_donor(9, [5], {2, 3}, {}, True) == 5
     assert choose_donor(9, [], {2, 3}, {}, True) == 0
 
 
-def test_keys_fill_a_frame_as_bodies_do():
+def test_keys_count_towards_the_snapshot_frame_size():
     quarter = bytes(bounds.SNAPSHOT_BYTES // 4)
     assert fitting([(DESTINATIONS, quarter, quarter)] * 3) == 2
     assert fitting([(DESTINATIONS, b"", b"")] * 9_000) == bounds.BATCH_RECORDS
 
 
 class Scripted(Trio):
-    """Synced nodes. Of snapshots node 1 hears only what the test says in the name of the others."""
+    """Synced nodes; node 1 receives only the snapshot frames that the test injects."""
 
     def __init__(self, nodes: int = 3) -> None:
         super().__init__(nodes, pace=Pace(seed_wait=0))
@@ -56,7 +56,7 @@ class Scripted(Trio):
         return is_kept
 
     def answers(self, ms: int = 50) -> list[str]:
-        """What node 1 says within that time, and to whom."""
+        """Run for `ms` and return the snapshot frames that node 1 sent, with their targets."""
         self.run(ms, 50)
         said, self.said = self.said, []
         return said
@@ -69,7 +69,7 @@ class Scripted(Trio):
         self.say(FrameKind.SYNC_ACK, node, 1, SyncAck(5, gap).encode(), frames)
 
     def asked(self) -> tuple[int, bytes]:
-        """Whom node 1 has asked, and how the answers begin."""
+        """Return node 1's current donor and the header that its snapshot frames must have."""
         pull = self.clusters[1].comparison.pull
         assert pull is not None
         return pull.donor, SNAPSHOT_HEAD.pack(pull.question)
@@ -84,7 +84,7 @@ class Scripted(Trio):
         self.say(FrameKind.SNAPSHOT_END, donor, 1, end.encode(), frames)
 
 
-def test_a_donor_serves_one_until_that_one_has_confirmed_the_end():
+def test_donor_serves_one_joiner_until_it_acknowledges_the_end():
     nodes = Scripted(4)
     donor = nodes.clusters[1].comparison
     nodes.put(1, b"call")
@@ -102,16 +102,16 @@ def test_a_donor_serves_one_until_that_one_has_confirmed_the_end():
     assert (nodes.answers(), donor.is_waited_for) == ([], False)
 
 
-def test_a_donor_reads_its_own_changes_before_it_judges_what_differs():
+def test_donor_reads_its_own_changes_before_comparing_digests():
     nodes = Scripted(2)
     nodes.stores[1].ring = 9_000
-    for key in (*[b"busy"] * 4_096, b"last"):  # more than is read in one turn
+    for key in (*[b"busy"] * 4_096, b"last"):  # more than one iteration reads
         nodes.put(1, key)
     nodes.ask(2)
     assert nodes.answers(200) == ["2 SNAPSHOT 2"]
 
 
-def test_a_joiner_asks_who_has_least_to_do_and_says_why_it_waits():
+def test_joiner_tries_another_donor_and_reports_why_it_waits():
     nodes = Scripted()
     joiner = nodes.boot(1, seed=False).comparison
     assert joiner.why() == "not synced: just started"
@@ -127,7 +127,7 @@ def test_a_joiner_asks_who_has_least_to_do_and_says_why_it_waits():
 
 
 @pytest.mark.parametrize("busy", [2, 3])
-def test_who_gives_a_snapshot_is_asked_last(busy):
+def test_donor_that_is_serving_a_snapshot_is_asked_last(busy):
     nodes = Scripted()
     nodes.say(FrameKind.SYNC_ASK, 5 - busy, busy, SyncAsk(5, bytes(SUMS_BYTES)).encode())
     nodes.answers(500)
@@ -140,7 +140,7 @@ def test_who_gives_a_snapshot_is_asked_last(busy):
 
 
 @pytest.mark.parametrize("frames", [2, 3])
-def test_a_snapshot_is_taken_in_order_and_to_its_last_frame(frames):
+def test_snapshot_is_accepted_only_in_order_and_complete(frames):
     nodes = Scripted(2)
     taker = nodes.clusters[1].comparison
     nodes.stores[1].commit(*ONE, "edge")
@@ -161,7 +161,7 @@ def test_a_snapshot_is_taken_in_order_and_to_its_last_frame(frames):
     assert nodes.answers() == ["2 SYNC_ACK"] * 2 * (frames == 2)
 
 
-def test_a_joiner_says_how_many_records_came_and_how_many_were_new():
+def test_joiner_reports_received_and_new_record_counts():
     nodes, third = Scripted(2), (DESTINATIONS, b"third", ONE[2])
     nodes.stores[1].commit(*ONE, "edge")
     joiner = nodes.boot(1, keep_tables=True, seed=False).comparison
@@ -174,7 +174,7 @@ def test_a_joiner_says_how_many_records_came_and_how_many_were_new():
     assert [joiner.wire.tallies[each] for each in ("applied", "repaired")] == [3, 2]
 
 
-def test_a_donor_that_has_begun_is_not_asked_again_and_given_up_after_five_silent_seconds():
+def test_started_snapshot_is_not_requested_again_and_times_out_after_5_s():
     nodes = Scripted(2)
     taker = nodes.clusters[1].comparison
     nodes.clusters[1].compare_now(nodes.now)
@@ -184,7 +184,7 @@ def test_a_donor_that_has_begun_is_not_asked_again_and_given_up_after_five_silen
     assert (nodes.answers(50), taker.is_waited_for) == ([], False)
 
 
-def test_a_whole_snapshot_ends_a_quarantine_even_if_it_is_empty():
+def test_complete_snapshot_ends_a_quarantine_even_if_empty():
     nodes = Scripted(2)
     cluster = nodes.clusters[1]
     cluster.compare_now(nodes.now)
@@ -195,7 +195,7 @@ def test_a_whole_snapshot_ends_a_quarantine_even_if_it_is_empty():
     assert (cluster.comparison.is_synced(), cluster.links[2].trouble) == (True, "")
 
 
-def test_who_cannot_go_on_where_it_was_compares_at_once():
+def test_node_that_cannot_resume_compares_at_once():
     nodes = Scripted(2)
     nodes.put(2, b"call")
     nodes.answers()
@@ -204,7 +204,7 @@ def test_who_cannot_go_on_where_it_was_compares_at_once():
 
 
 @pytest.mark.parametrize("error", [TableFull, LockTimeout])
-def test_a_repair_that_finds_no_room_is_said_and_tried_again_soon(error):
+def test_failed_repair_is_reported_and_retried_soon(error):
     nodes = Scripted(2)
     cluster = nodes.clusters[1]
     cluster.links[2].following.compare_at = 0
@@ -222,7 +222,7 @@ def test_a_repair_that_finds_no_room_is_said_and_tried_again_soon(error):
     assert nodes.answers(100) == ["2 SYNC_ASK"]
 
 
-def test_a_donor_rests_while_its_window_is_full():
+def test_donor_pauses_while_its_window_is_full():
     nodes = Scripted(2)
     for number in range(20):
         nodes.put(1, b"%d" % number, bytes(bounds.SNAPSHOT_BYTES))
@@ -233,14 +233,14 @@ def test_a_donor_rests_while_its_window_is_full():
     assert nodes.answers(100) == []
 
 
-def test_nobody_asks_before_its_own_sums_are_right():
+def test_no_sync_request_until_local_digests_are_current():
     nodes = Scripted(2)
     nodes.stores[1].overrun = True
     nodes.clusters[1].compare_now(nodes.now)
     assert [nodes.answers(), nodes.answers()] == [[], ["2 SYNC_ASK"]]
 
 
-def test_nothing_that_was_begun_with_a_node_goes_on_with_its_successor():
+def test_peer_restart_aborts_snapshots_and_quarantine():
     nodes = Scripted(2)
     cluster, link = nodes.clusters[1], nodes.clusters[1].links[2]
     cluster.compare_now(nodes.now)

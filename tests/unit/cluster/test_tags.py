@@ -1,4 +1,4 @@
-"""Which node acts: the one with the highest epoch, and nobody by itself (R13)."""
+"""Sharing tags: the highest epoch is active, and no node activates itself (R13)."""
 
 from __future__ import annotations
 
@@ -38,18 +38,18 @@ def test_an_activation_has_an_epoch_above_all_seen():
     ("epoch", "holder"),
     [((WALL + 60_001) << 16 | 2, 2), (2**64 - 1, NODE_MASK), (WALL << 16 | 2, 3)],
 )
-def test_an_epoch_that_cannot_be_is_refused(epoch, holder):
+def test_invalid_epoch_is_rejected(epoch, holder):
     one = tags()
     assert not one.hear("vip", epoch, holder, WALL)
     assert one.get("vip").epoch == 0
 
 
-def test_tags_that_are_not_ours_are_nothing_to_us():
+def test_unconfigured_tags_are_ignored():
     assert not tags().hear("other", WALL << 16 | 2, 2, WALL)
 
 
 @given(st.lists(st.tuples(st.integers(1, 3), st.sampled_from(["activate", "step"])), max_size=12))
-def test_whoever_hears_everything_agrees(moves):
+def test_nodes_agree_after_exchanging_all_tag_states(moves):
     nodes = {number: tags(number) for number in (1, 2, 3)}
     for number, move in moves:
         if move == "activate":
@@ -65,7 +65,7 @@ def test_whoever_hears_everything_agrees(moves):
     assert sum(node.acts("vip") for node in nodes.values()) <= 1
 
 
-def test_a_clusterer_that_died_goes_on_under_its_old_epoch():
+def test_restarted_clusterer_resumes_its_old_epoch():
     before = Tags(1, ("vip",), 60_000)
     epoch = before.activate("vip", 1_000)
     after = Tags(1, ("vip",), 60_000)

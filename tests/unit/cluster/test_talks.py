@@ -1,10 +1,12 @@
-"""What nodes say to each other, frame by frame: talks.txt.
+"""Golden transcripts of the frames that nodes exchange, stored in talks.txt.
 
-A talk has a title, how many nodes, and steps: a line of commands, and what came of them. That is
-each frame with its time in milliseconds and its way, (lost) if it did not arrive, then how many
-beats each node has sent, and what nodes say of themselves and of each other if it is new. In the
-end stands what they have counted. `.venv/bin/pytest tests/unit/cluster/test_talks.py --rewrite`
-writes it anew. Read the difference: you decide whether it is right.
+A transcript has a title, a node count and steps. Each step is a line of commands followed by its
+outcome: every frame with its time in milliseconds and its direction, marked (lost) if dropped; the
+number of heartbeats per node; and any change in the status that nodes report. The counters come
+last.
+
+`.venv/bin/pytest tests/unit/cluster/test_talks.py --rewrite` regenerates the file. Review the diff
+to decide whether it is correct.
 """
 
 from __future__ import annotations
@@ -42,19 +44,20 @@ SYNCED_MS = 7_000
 
 
 class Talk(Trio):
-    """Nodes that do what is written, and write down what they say.
+    """A cluster that runs the commands of a transcript and records the frames sent.
 
-    As in a clusterer, each has its turn when a frame has come, and does what is due when it is.
+    As in the clusterer, a node runs when a frame arrives or a timer is due.
     """
 
     def __init__(self, nodes: int, *, synced: int = 0, places: int = 0, **settings: int) -> None:
-        self.said: dict[tuple[int, str], list[tuple[int, int]]] = {}  # by whom: when, and to whom
+        # (sender, text) -> (time, target)
+        self.said: dict[tuple[int, str], list[tuple[int, int]]] = {}
         self.losses: Counter[str] = Counter()
         self.beats: Counter[int] = Counter()
         self.began = 0
         self.states: dict[str, str] = {}
-        self.turns: dict[int, int] = {}  # when each node has its next one
-        self.due: dict[int, int] = {}  # and when it has to do something by itself
+        self.turns: dict[int, int] = {}  # time of each node's next iteration
+        self.due: dict[int, int] = {}  # time of each node's next timer
         super().__init__(nodes, mark=b"of one secret...", **settings)
         if places:
             self.places = {number: SimulatedPlaces() for number in self.numbers}
@@ -100,7 +103,7 @@ class Talk(Trio):
             self.due[target] = min(self.due.get(target, 0), wanted)
 
     def do(self, line: str) -> str:
-        """One step; what came of it."""
+        """Run one line of commands and return its outcome as text."""
         self.began = self.now
         for command in line.split("; "):
             word, *given = command.split()
@@ -119,7 +122,7 @@ class Talk(Trio):
         return "; ".join([*words, *self.news()])
 
     def news(self) -> list[str]:
-        """What nodes say of themselves and of each other that they have not said before."""
+        """Return the status entries that changed since the last step."""
         now, news = {}, dict[str, list[str]]()
         for number, cluster in self.clusters.items():
             now[f"{number}"] = cluster.comparison.why()
@@ -146,7 +149,7 @@ def listed(numbers: dict[bytes, int]) -> str:
 
 
 def saying(frame: Frame) -> str:
-    """A frame in words."""
+    """Return a short text description of a frame."""
     name = FrameKind(frame.kind).name
     match frame.kind:
         case FrameKind.HELLO:
@@ -212,7 +215,7 @@ COMMANDS: dict[str, Callable[..., object]] = {
 
 
 def played(nodes: str, *lines: str) -> str:
-    """A talk as it is now."""
+    """Run a transcript's commands and return the transcript that results."""
     settings = (each.partition("=") for each in nodes.split()[1:])
     talk = Talk(int(nodes.split()[0]), **{name: int(value or 1) for name, _, value in settings})
     out = [nodes]
@@ -229,6 +232,6 @@ def played(nodes: str, *lines: str) -> str:
 
 
 @pytest.mark.parametrize(("title", "text"), SECTIONS, ids=[title for title, _ in SECTIONS])
-def test_nodes_say_what_was_read(title, text, request):
+def test_frame_exchange_matches_the_transcript(title, text, request):
     now = played(*text.split("\n"))
     assert now == recorded(request, TALKS, title, text, now)

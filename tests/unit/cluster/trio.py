@@ -1,4 +1,4 @@
-"""Nodes of a cluster joined by hand: every frame is there to be dropped, kept or changed."""
+"""An in-memory cluster in which tests can drop, record or modify every frame."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def everything(source: int, target: int, frame: Frame) -> bool:
 
 
 class Trio:
-    """Some nodes and one clock."""
+    """A set of cluster nodes that share one simulated clock."""
 
     def __init__(self, nodes: int = 2, **settings: object) -> None:
         self.now = 0
@@ -30,7 +30,7 @@ class Trio:
         self.settings = settings
         self.stores: dict[int, MemoryStore] = {}
         self.clusters: dict[int, Cluster] = {}
-        self.places: dict[int, SimulatedPlaces] = {}  # of those nodes that have some
+        self.places: dict[int, SimulatedPlaces] = {}  # only for nodes with channel limits
         self.frames: list[tuple[int, int, Frame]] = []
         self.keep: Keep = everything
         self.epochs = dict.fromkeys(self.numbers, 0)
@@ -57,13 +57,13 @@ class Trio:
         return self.clusters[number]
 
     def leave(self, number: int, idle: bool = False) -> None:
-        """A node says good-bye, and is gone."""
+        """Make a node send its BYE frames and remove it."""
         self.clusters[number].leave(idle)
         for hop, _, data in self.clusters.pop(number).ready():
             self.carry(number, hop, data)
 
     def run(self, ms: int, step_ms: int = 10) -> None:
-        """Let time pass."""
+        """Advance the clock by `ms`, ticking all nodes and delivering their frames."""
         end = self.now + ms
         while self.now < end:
             self.now += step_ms
@@ -81,16 +81,16 @@ class Trio:
     def say(
         self, kind: FrameKind, source: int, target: int, body: bytes, sequence: int = 0
     ) -> None:
-        """Let a node get a frame that another may have sent long ago."""
+        """Inject a frame into `target` as if `source` had sent it."""
         frame = Frame(kind, 1, source, target, self.epochs[source], sequence, body)
         self.clusters[target].step(encode(frame), self.now, self.wall(target))
 
     def wall(self, number: int) -> int:
-        """A node's clock."""
+        """Return a node's wall clock in milliseconds, including its skew."""
         return WALL + self.now + self.skew_ms[number]
 
     def put(self, number: int, key: bytes, payload: bytes | None = b"x", later: int = 0) -> int:
-        """A change at a node's edge; its version."""
+        """Commit a local change on a node and return its version."""
         version = (WALL + self.now + later) << 16
         body = make(version, number, payload) if payload is not None else tombstone(version, number)
         self.stores[number].commit(DESTINATIONS, key, body, "edge")

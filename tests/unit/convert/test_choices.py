@@ -1,4 +1,4 @@
-"""Where a converted script decides only while it runs: gateways, statuses, what a route returns."""
+"""Run-time decisions in converted scripts: gateways, status codes and route return values."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from tests.unit.convert.test_same_effect import GATEWAY, call, kit_of
 from workers.convert.gateway_selection import GOES_ON, NOT_ASKED, TOO_EARLY
 
 
-def test_an_answer_whose_status_is_a_variable_may_be_followed_by_another(tmp_path):
+def test_reply_with_a_variable_status_may_be_followed_by_another(tmp_path):
     kit = kit_of(tmp_path, ROUTE.format('send_reply($rU, "First");\nsend_reply(404, "Second");'))
     assert [call(kit, f"sip:{n}@127.0.0.1")[-10:] for n in (183, 486)] == [
         "404 Second",
@@ -28,7 +28,7 @@ def test_a_route_that_returns_zero_ends_the_script(tmp_path, zero):
     assert goes_on == [False, "$" in zero, True]
 
 
-# -- what is done where no gateway is free --------------------------------------------------------
+# -- behaviour when no gateway is available -------------------------------------------------------
 
 CHOSEN = "if (ds_select_dst(1, 4)) "
 NONE = 'send_reply(480, "None");'
@@ -37,7 +37,7 @@ FULL = {"dispatcher:1": {"members": {}}}
 
 
 @pytest.mark.parametrize(
-    ("text", "with_gateway", "without"),  # what becomes of calls to 1 and to 2
+    ("text", "with_gateway", "without"),  # outcomes for calls to users 1 and 2
     [
         (f'{CHOSEN} {{ if ($rU == "1") t_relay(); }} else {NONE} send_reply(404);', "404", "404"),
         (
@@ -68,13 +68,11 @@ FULL = {"dispatcher:1": {"members": {}}}
             f'if ($rU == "1") {{ if (!ds_select_dst(1, 4)) {{ {NONE} exit; }} t_relay(); exit; }}'
             " ds_select_dst(1, 4); t_relay();",
             SENT,
-            "404",  # of the core, for a set without gateways
+            "404",  # sent by the core for an empty gateway set
         ),
     ],
 )
-def test_a_call_gets_its_gateway_or_what_the_script_has_for_none(
-    tmp_path, text, with_gateway, without
-):
+def test_call_gets_a_gateway_or_the_fallback_of_the_script(tmp_path, text, with_gateway, without):
     sets = {"dispatcher:1": GATEWAY, "dispatcher:2": {"members": {}}}
     for given, wanted in ({}, (SENT, with_gateway)), (FULL, (REFUSED, without)):
         kit = kit_of(tmp_path, ROUTE.format(text), gateways=sets | given)
@@ -108,17 +106,17 @@ EARLY = [(TOO_EARLY, "calls")]
         (f"{CHOSEN} {{ if ($sp == 1) {{ {RELAY} }} {RELAY} }} {NONE}", []),
     ],
 )
-def test_the_report_says_what_is_done_before_a_gateway_is_known_to_be_free(tmp_path, text, told):
+def test_report_flags_actions_before_gateway_availability_is_known(tmp_path, text, told):
     entries = (each.entry for each in made_of(tmp_path, ROUTE.format(text)).told)
     assert [(each.text, each.cost) for each in entries if each.verdict == "to decide"] == told
 
 
-def test_the_report_says_what_becomes_of_a_choice_that_nobody_asks_for(tmp_path):
+def test_report_flags_an_unchecked_gateway_selection(tmp_path):
     made = made_of(tmp_path, ROUTE.format(f"ds_select_dst(1, 4);\n{RELAY}"))
     assert made.files["convert.txt"].count(GOES_ON) == 1
 
 
-def test_a_route_that_a_failure_route_calls_may_answer(tmp_path):
+def test_route_called_from_a_failure_route_may_reply(tmp_path):
     text = """route { t_on_failure("F"); t_relay(); }
         failure_route[F] { route(A); }
         route[A] { if ($rU == "1") t_reply(480, "None"); }
@@ -128,7 +126,7 @@ def test_a_route_that_a_failure_route_calls_may_answer(tmp_path):
     assert [kit.answer(each, 486)[-1].message.status for each in sent] == [480, 486]
 
 
-def test_comments_stay_with_a_choice_that_is_asked_for_below_or_with_more(tmp_path):
+def test_comments_survive_deferred_and_combined_gateway_checks(tmp_path):
     lines = (
         f"# Choose\nds_select_dst(1, 4);\n# Ask\nif ($rc > 0) {{ {RELAY} }}\n"
         f"# Both\nif ($sp == 1 && ds_select_dst(2, 4)) {{ {RELAY} }}"

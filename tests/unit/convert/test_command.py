@@ -1,4 +1,4 @@
-"""`sipherd convert`: what it reads, writes and says."""
+"""The `sipherd convert` command: its input, output files and messages."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from workers.convert.scope import TAKEN
 from workers.convert.settings import toml_of
 
 
-def test_what_has_come_of_it_is_printed(tmp_path, capsys):
+def test_summary_is_printed_and_file_modes_follow_the_script(tmp_path, capsys):
     script = tmp_path / "opensips.cfg"
     script.write_text('route {\n\tif ($avp(x) == "1") exit;\n\tt_relay();\n}\n')
     script.chmod(0o640)
@@ -42,7 +42,7 @@ Then: sipherd check -c {folder}/sipherd.toml
     assert modes == {**hidden, "test_routing.py": "0o644"}
 
 
-def test_what_an_included_file_hides_stays_hidden_and_can_be_worked_on(tmp_path, capsys):
+def test_output_is_as_private_as_an_included_file_but_writable(tmp_path, capsys):
     (tmp_path / "local.cfg").touch(0o404)
     (tmp_path / "x.cfg").touch(0o640)
     (tmp_path / "x.cfg").write_text('include_file "local.cfg"\n' + ROUTE.format("t_relay();"))
@@ -51,7 +51,7 @@ def test_what_an_included_file_hides_stays_hidden_and_can_be_worked_on(tmp_path,
     assert "need your decision" not in capsys.readouterr().out
 
 
-def test_nothing_is_written_over(tmp_path):
+def test_existing_files_are_not_overwritten(tmp_path):
     (tmp_path / "x.cfg").write_text(ROUTE.format("t_relay();"))
     (tmp_path / "test_routing.py").write_text("mine")
     with pytest.raises(SipherdError, match=r"test_routing\.py already exists: choose another"):
@@ -59,7 +59,7 @@ def test_nothing_is_written_over(tmp_path):
     assert {path.name for path in tmp_path.iterdir()} == {"x.cfg", "test_routing.py"}
 
 
-def test_names_may_have_values(tmp_path):
+def test_command_line_defines_may_have_values(tmp_path):
     text = ROUTE.format('$rd = "PLACE";\n$rU = NAME;\nt_relay();')
     head = 'alias=a.example\n#!substdef "!PLACE!10.0.0.1!g"\n#!define NAME "c"\n'
     (tmp_path / "x.cfg").write_text(head + text)
@@ -89,7 +89,7 @@ def test_a_value_from_the_command_line_keeps_its_bytes(tmp_path):
         ("dnl\ndefine(`A', `1\n", "x.cfg: m4:x.cfg:2: ERROR: end of file in string"),
     ],
 )
-def test_what_cannot_be_converted_is_named(tmp_path, text, said):
+def test_unconvertible_input_is_reported(tmp_path, text, said):
     script = tmp_path / "x.cfg"
     if text is not None:
         script.write_text(text)
@@ -98,12 +98,12 @@ def test_what_cannot_be_converted_is_named(tmp_path, text, said):
     assert str(caught.value) == f"{tmp_path}/{said}"
 
 
-def test_a_folder_is_no_script(tmp_path):
+def test_directory_is_rejected_as_a_script(tmp_path):
     with pytest.raises(SipherdError, match="is not a file"):
         command.run(tmp_path, tmp_path / "new", [])
 
 
-def test_m4_is_given_up_when_it_does_not_end(tmp_path, monkeypatch):
+def test_endless_m4_run_times_out(tmp_path, monkeypatch):
     monkeypatch.setattr(reading, "M4_SECONDS", 0.01)
     with pytest.raises(SipherdError, match="m4 timed out"):
         made_of(tmp_path, "define(`A', `A')A\n")
@@ -118,27 +118,27 @@ def test_any_byte_is_read_and_only_line_ends_end_lines(tmp_path, head):
     assert reading.decode("#!define".encode("utf-8-sig")) == "#!define"
 
 
-def test_a_script_has_an_end(tmp_path):
+def test_oversized_script_is_rejected(tmp_path):
     with (tmp_path / "x.cfg").open("wb") as file:
         file.truncate(MOST_BYTES + 1)
     with pytest.raises(SipherdError, match="a script may not exceed 16 MiB"):
         command.run(tmp_path / "x.cfg", tmp_path / "new", [])
 
 
-def test_a_file_that_includes_itself(tmp_path):
+def test_recursive_include_is_reported(tmp_path):
     made = made_of(tmp_path, 'include_file "x.cfg"\n' + ROUTE.format("t_relay();"), "x.cfg")
     (decision,) = [each for each in made.told if each.entry.verdict == "to decide"]
     assert decision.entry.text == "x.cfg includes itself, or too many files"
     assert body(made).strip() == "request.relay()"
 
 
-def test_includes_that_multiply_come_to_an_end(tmp_path, monkeypatch):
+def test_exponential_includes_are_limited(tmp_path, monkeypatch):
     monkeypatch.setattr(preprocessor, "MOST_LINES", 20)
     (tmp_path / "x.cfg").write_text('include_file "x.cfg"\n' * 2)
     assert len(preprocessor.Preprocessor(tmp_path / "x.cfg", {}).total) < 50
 
 
-def test_what_stands_in_quotes_or_does_something_is_not_simplified():
+def test_quoted_text_and_side_effects_are_not_simplified():
     def compared(text):
         return Code(text, BOOL, COMPARED)
 
@@ -193,7 +193,7 @@ Nothing to do:
     )
 
 
-def test_a_long_text_is_broken_at_blanks_or_where_the_line_is_full(tmp_path):
+def test_long_string_is_wrapped_at_spaces_or_at_the_line_limit(tmp_path):
     for said in ("several words " * 20 + "end", "x" * 174, "x" * 200):
         lines = body(made_of(tmp_path, ROUTE.format(f'xlog("{said}");\nexit;'))).split("\n")
         pieces = [line.strip().strip('"') for line in lines[1 : lines.index("    )")]]
@@ -204,7 +204,7 @@ def test_a_long_text_is_broken_at_blanks_or_where_the_line_is_full(tmp_path):
 
 
 @pytest.mark.parametrize("length", range(78, 99))
-def test_what_fits_into_a_line_stays_there(length):
+def test_code_that_fits_on_one_line_is_not_wrapped(length):
     word = "a" * length
     writer = Writer({})
     writer.body([Fork(Code(f"{word} or b"), [Line(f"{word}()", "note")], [])], 1)
@@ -220,13 +220,13 @@ def test_what_fits_into_a_line_stays_there(length):
 
 
 @pytest.mark.parametrize("text", ["ö".encode() * 40, b"a" + "ö".encode() * 40, b"'\")" * 30])
-def test_a_long_call_is_opened_and_says_the_same(text):
+def test_long_call_is_wrapped_without_changing_its_value(text):
     lines = wrapped(f"max({quoted(text)}, b'')" if b")" in text else f"bytes({quoted(text)})", 0)
     assert len(lines) > 2
     assert eval("\n".join(lines)) == text
 
 
-def test_a_long_condition_is_opened_at_its_depth():
+def test_long_condition_is_wrapped_with_correct_indentation():
     word, writer = "a" * 92, Writer({})
     for test in (f"{word} or {word}", f"bool({word})", f"any({word} or {word})"):
         writer.body([Fork(Code(test), [], [])], 1)
@@ -238,12 +238,12 @@ def test_a_long_condition_is_opened_at_its_depth():
     ]
 
 
-def test_settings_are_written_as_they_are_read():
+def test_settings_round_trip_through_toml():
     settings = {"gateways": {"a.b": {}, "c": {"keep_uri": True}}, "node": {"domains": ['"ö"']}}
     assert tomllib.loads(toml_of(settings)) == settings
 
 
-def test_a_policy_is_laid_out_as_linters_want(tmp_path):
+def test_policy_layout_satisfies_linters(tmp_path):
     long = "LONG" * 18
     main = f'if ($Ts > 1 && $rU =~ "^a+$") $ru = $fu; xlog("json"); route({long});'
     more = f"route[{long}] {{ if ($sp == 1) exit; $rU = $(fU{{s.md5}}); t_relay(); }}"
@@ -253,7 +253,7 @@ def test_a_policy_is_laid_out_as_linters_want(tmp_path):
     assert "import parse_uri, uri_with\n" in text
 
 
-def test_a_call_that_is_opened_is_awaited_too(tmp_path):
+def test_wrapped_call_is_still_awaited(tmp_path):
     long = "a" * 90
     text = f"route[{long}] {{ if ($sp == 1) sleep(1); }}" + ROUTE.format(f"route({long}); exit;")
     assert f"    await {long}(\n" in body(made_of(tmp_path, text))
@@ -267,14 +267,15 @@ def test_a_call_that_is_opened_is_awaited_too(tmp_path):
         ('alias="a.example b.example"', "a.example"),
     ],
 )
-def test_the_tests_of_a_policy_call_its_first_domain_or_address(tmp_path, head, domain):
+def test_generated_tests_use_the_first_domain_or_address(tmp_path, head, domain):
     made = made_of(tmp_path, f"{head}\n{ROUTE.format('exit;')}")
     assert made.domain == domain
     assert not made.files["convert.txt"].startswith("\n")
-    assert "Route" not in made.files["convert.txt"] + made.files["routing.py"]  # none is followed
+    # the script follows no Route header
+    assert "Route" not in made.files["convert.txt"] + made.files["routing.py"]
 
 
-def test_the_tests_of_a_policy_have_gateways_like_those_of_its_tables(tmp_path):
+def test_generated_tests_have_a_dummy_gateway_for_each_set(tmp_path):
     lines = 'if ($rU == "100") ds_select_domain(2, 4); else ds_select_domain(1, 4);\nt_relay();'
     made = made_of(tmp_path, ROUTE.format(lines))
     text = generated_tests.tests_of(tmp_path, made.domain, made.files["routing.py"])
@@ -283,7 +284,7 @@ def test_the_tests_of_a_policy_have_gateways_like_those_of_its_tables(tmp_path):
     assert '"192.0.2.51:5060 INVITE sip:100@192.0.2.51"' in text
 
 
-def test_a_certificate_that_is_here_is_used(tmp_path, monkeypatch):
+def test_existing_certificate_file_is_used(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     (tmp_path / "a.pem").touch()
     head = f"""\
@@ -297,8 +298,8 @@ modparam("tls_mgm", "private_key", "[default]{tmp_path}/b.pem")
     assert "b.pem was not found: set it in [tls]" in made.files["convert.txt"]
 
 
-def test_what_a_policy_uses_keeps_its_name():
-    """No variable and no route of a script may be called so."""
+def test_names_used_by_policy_helpers_are_reserved():
+    """No variable or route of a script may shadow them."""
     table = symtable.symtable("\n\n".join(HELPERS.values()), "helpers", "exec")
     found = {name for each in table.get_children() for name in each.get_globals()}
     assert {name for name in {*HELPERS, *IMPORTS, *found} if name.islower()} <= TAKEN

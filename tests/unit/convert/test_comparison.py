@@ -1,4 +1,4 @@
-"""What `sipherd convert --compare` asks both servers, and what it says of their answers."""
+"""`sipherd convert --compare`: the requests sent to both servers, and the report."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ SIGNED = re.compile(r"(?<=;k=)\w+|(?<=z9hG4bK)[0-9a-f]{32}|(?<=tag=)[0-9a-f]{16}
 
 
 class Server:
-    """The network of a server without sockets; keeps what the phones send."""
+    """A socketless network around a server that records what the phones send."""
 
     def __init__(self, world: World) -> None:
         self.world = world
@@ -64,7 +64,7 @@ class Server:
 
 
 async def with_password(request: Request) -> None:
-    """Calls to 100 need one, and the others a phone."""
+    """Challenge calls to 100, and route all other calls to registered contacts."""
     if request.uri.user != b"100":
         targets = request.lookup()
         if targets or request.in_dialog:
@@ -78,7 +78,7 @@ async def with_password(request: Request) -> None:
         request.reply(407, headers=b'Proxy-Authenticate: Digest realm="a", nonce="b"\r\n')
 
 
-def test_phones_play_what_was_read(tmp_path, request):
+def test_scenarios_match_the_golden_file(tmp_path, request):
     server = Server(World(tmp_path, policy=policies.with_registrar(with_password)))
     told = scenes(Phones(server, "example.com"), ["100"], ["PUBLISH", "INFO"])
     lines = [f"{step}: {'; '.join(said) or 'nothing'}" for step, said in told]
@@ -105,7 +105,7 @@ def test_phones_play_what_was_read(tmp_path, request):
         ("^+49", ""),
     ],
 )
-def test_a_number_for_a_pattern(pattern, number):
+def test_example_number_is_derived_from_a_pattern(pattern, number):
     assert _example(pattern) == number
 
 
@@ -115,7 +115,7 @@ def plan_of(folder: Path, script: str) -> dict[str, Any]:
     return _plan(convert(file, {}), Preprocessor(file, {}))
 
 
-def test_what_a_script_asks_for_is_played(tmp_path):
+def test_plan_covers_the_numbers_methods_and_addresses_of_the_script(tmp_path):
     plan = plan_of(
         tmp_path,
         """
@@ -148,7 +148,7 @@ request_route {
     }
 
 
-def test_a_plan_has_an_end(tmp_path):
+def test_plan_size_is_limited(tmp_path):
     lines = (f'if ($rU == "{n}") $du = "sip:10.1.0.{n}";' for n in range(1, 120))
     plan = plan_of(tmp_path, f"listen=udp:[::1]:5070\nroute {{ {' '.join(lines)} t_relay(); }}\n")
     assert (plan["host"], plan["port"]) == ("[::1]", 5070)
@@ -160,7 +160,7 @@ def ha1_of(name: str, domain: str) -> str:
 
 
 @pytest.mark.skipif(not shutil.which("kamailio"), reason="kamailio is not installed")
-def test_the_old_server_gets_no_database_listener_or_engine_of_the_script(tmp_path):
+def test_old_server_runs_without_the_scripts_database_listeners_or_relay(tmp_path):
     script = tmp_path / "script.cfg"
     head = """\
 #!define DB "mysql://a:b@127.0.0.9/c"
@@ -203,7 +203,7 @@ loadmodule "sl.so" # honeymoon
         _old(tmp_path / "again", Preprocessor(script, {}), plan, "kamailio")
 
 
-def test_differences_are_told(capsys):
+def test_differences_are_reported(capsys):
     told = {
         "kamailio": [
             ("first call", ["bob < INVITE", "alice < 100"]),
@@ -238,9 +238,7 @@ DIFFERS  ACK
         _tell({"sipherd": [], "kamailio": "no tm"}, "kamailio")
 
 
-def test_only_old_servers_are_compared_with_and_only_in_a_network_of_their_own(
-    tmp_path, monkeypatch
-):
+def test_compare_requires_a_known_server_and_unshare(tmp_path, monkeypatch):
     (tmp_path / "opensips").touch(0o755)
     monkeypatch.setenv("PATH", str(tmp_path))
     with pytest.raises(SipherdError, match=r"^opensips and unshare have to be installed"):
@@ -258,12 +256,12 @@ def test_only_old_servers_are_compared_with_and_only_in_a_network_of_their_own(
         (f"ERROR {'x' * 600}", f"ERROR {'x' * 494}"),
     ],
 )
-def test_why_a_server_has_not_started(tmp_path, log, said):
+def test_startup_failure_is_summarized_from_the_log(tmp_path, log, said):
     (tmp_path / "log").write_text(log, "latin-1")
     assert _last_words(tmp_path / "log") == said
 
 
-def test_a_phone_answers_a_registrar_and_acknowledges_any_refusal(tmp_path):
+def test_phone_responds_to_a_401_and_acks_every_failure_response(tmp_path):
     async def policy(request: Request) -> None:
         if request.message.has(AUTHORIZATION):
             request.reply(300)
@@ -278,7 +276,7 @@ def test_a_phone_answers_a_registrar_and_acknowledges_any_refusal(tmp_path):
     assert 'username="bob"' in server.written[2]
 
 
-def test_one_phone_of_a_forked_call_answers_and_a_refused_bye_is_not_answered(tmp_path):
+def test_one_forked_phone_answers_and_a_rejected_bye_gets_no_200(tmp_path):
     async def policy(request: Request) -> None:
         if request.in_dialog or request.method != "INVITE":
             request.reply(403)
@@ -301,7 +299,7 @@ def test_one_phone_of_a_forked_call_answers_and_a_refused_bye_is_not_answered(tm
     ]
 
 
-def test_a_request_within_a_call_takes_the_route_backwards_to_the_contact(tmp_path):
+def test_in_dialog_request_uses_the_reversed_route_set_and_the_contact(tmp_path):
     server = Server(World(tmp_path))
     phones = Phones(server, "example.com")
     bye = phones.request("BYE", "sip:a", BOB, "Record-Route: <sip:127.0.0.8>, <sip:127.0.0.7>").data
@@ -318,14 +316,14 @@ def test_a_request_within_a_call_takes_the_route_backwards_to_the_contact(tmp_pa
     assert not any(invites([Datagram(BOB, PORT, bye)]))
 
 
-def test_keep_alives_are_no_messages(tmp_path):
+def test_keepalives_are_not_messages(tmp_path):
     phones = Phones(Server(World(tmp_path)), "example.com")
     assert is_message(phones.request("OPTIONS", "sip:example.com").data)
     assert not is_message(b"\r\n\r\n")
 
 
 def install(folder: Path, monkeypatch: pytest.MonkeyPatch, setpriv: str) -> None:
-    """An old server, and a program in place of the network of its own."""
+    """Install a fake old server and a script that replaces the network namespace."""
     for name, text in {"opensips": "", "unshare": "", "setpriv": setpriv}.items():
         (folder / name).write_text(f"#!/bin/sh\n{text}\n")
         (folder / name).chmod(0o755)
@@ -339,7 +337,7 @@ def install(folder: Path, monkeypatch: pytest.MonkeyPatch, setpriv: str) -> None
         ("exec sleep 600", 0, "did not finish within 0 s"),
     ],
 )
-def test_a_comparison_that_fails_or_hangs_says_so(tmp_path, monkeypatch, stage, seconds, said):
+def test_failed_or_hanging_comparison_is_reported(tmp_path, monkeypatch, stage, seconds, said):
     install(tmp_path, monkeypatch, stage)
     monkeypatch.setattr(comparison, "SECONDS", seconds)
     monkeypatch.setattr(comparison, "_new", lambda *_: [])
@@ -348,15 +346,17 @@ def test_a_comparison_that_fails_or_hangs_says_so(tmp_path, monkeypatch, stage, 
         compare(tmp_path / "x.cfg", {}, "opensips")
 
 
-def test_our_side_says_why_it_cannot_be_set_up():
+def test_sipherd_setup_failure_is_reported():
     with pytest.raises(SipherdError, match=r"^no room$"):
         _run(["sh", "-c", "cat >&2; exit 1"], "no room\n")
     with pytest.raises(SipherdError, match=r"^create failed$"):
         _run(["false", "db", "create", "-c", "sipherd.toml"])
 
 
-def test_our_side_has_the_users_alone_and_a_difference_is_status_1(tmp_path, monkeypatch, capsys):
-    """In place of the network of its own stands a program that keeps what it was given."""
+def test_sipherd_gets_only_the_test_users_and_a_difference_exits_with_1(
+    tmp_path, monkeypatch, capsys
+):
+    """A script that saves its input replaces the network namespace."""
     told = json.dumps({"opensips": [["first call", ["x"]]], "sipherd": [["first call", []]]})
     keeps = f'for last; do :; done; cd "${{last%/*}}"; echo "$@" > words; cp -r . {tmp_path}/kept'
     install(tmp_path, monkeypatch, f"{keeps}; echo '{told}' > told.json")
@@ -395,7 +395,7 @@ route { rtpengine_offer("codec-mask=all codec-transcode=PCMA"); $rU = NAME; t_re
 
 @pytest.fixture
 def server(monkeypatch):
-    """The socket of a server, with a phone beside it at the same port."""
+    """Yield a server socket, with a phone on another address at the same port."""
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as made:
         made.bind(("127.77.0.1", 0))
         monkeypatch.setitem(NAMES, "127.77.0.9", "eve")
@@ -405,7 +405,7 @@ def server(monkeypatch):
         yield made
 
 
-def test_the_stage_tells_each_message_once_with_its_receiver(server, monkeypatch):
+def test_stage_reports_each_message_once_with_its_receiver(server, monkeypatch):
     here, eve, gateway = ((f"127.77.0.{n}", stage.PORT) for n in (1, 9, 50))
     with closing(stage.World(here, [here, gateway])) as world:
         one = Phones(world, "a").request("OPTIONS", "sip:1@a").data
@@ -417,14 +417,16 @@ def test_the_stage_tells_each_message_once_with_its_receiver(server, monkeypatch
         assert sorted(world.received()) == [(*gateway, two), (*eve, one)]
         server.sendto(two, gateway)
         assert world.received() == []
-        monkeypatch.setattr(stage, "LONGEST_S", -1)  # a step ends, however much still comes
+        monkeypatch.setattr(stage, "LONGEST_S", -1)  # a step ends even if messages keep arriving
         server.sendto(one.replace(b"sip:1@", b"sip:3@"), eve)
         assert world.received() == []
 
 
 @pytest.mark.parametrize("answers", [False, True])
-def test_a_server_is_ended_after_the_scenes_or_says_why_not(server, tmp_path, monkeypatch, answers):
-    """It is up once anything comes from it; the scenes themselves need their own network."""
+def test_server_is_stopped_after_the_scenarios_or_its_failure_is_reported(
+    server, tmp_path, monkeypatch, answers
+):
+    """A server is up once it sends anything; the real scenarios need a network namespace."""
     plan = {"host": "127.77.0.1", "port": stage.PORT, "places": [["127.77.0.50", stage.PORT]]}
     plan |= {"domain": "a", "numbers": ["1"], "methods": ["INFO"]}
     monkeypatch.setattr(stage, "scenes", lambda p, *asked: [p.domain, *asked, len(p.network.seen)])
@@ -439,13 +441,13 @@ def test_a_server_is_ended_after_the_scenes_or_says_why_not(server, tmp_path, mo
     stage.World(server.getsockname(), []).close()  # the ports are free again
     if answers:
         assert server.recv(999).startswith(b"OPTIONS sip:a ")
-        with suppress(ProcessLookupError):  # what it has started ends too
+        with suppress(ProcessLookupError):  # its child processes exit too
             child = os.pidfd_open(int((tmp_path / "child").read_text()))
             select.select([child], [], [])
             os.close(child)
 
 
-def test_a_server_that_answers_no_stranger_is_played_to_all_the_same(server, tmp_path, monkeypatch):
+def test_scenarios_run_even_if_the_server_ignores_the_probe(server, tmp_path, monkeypatch):
     plan = {"host": "127.77.0.1", "port": stage.PORT, "places": [], "domain": "a"}
     monkeypatch.setattr(stage, "scenes", lambda *_: [])
     monkeypatch.setattr(stage, "START_S", 0)

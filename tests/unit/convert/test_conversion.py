@@ -1,4 +1,4 @@
-"""`sipherd convert`, on small scripts of our own."""
+"""Tests of `sipherd convert` on small scripts written for these tests."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ ROUTE = "route{{\n{}\n}}\n"
 
 
 def made_of(folder: Path, text: str | bytes, name: str = "opensips.cfg", **defined: str) -> Made:
-    """The conversion of a text, with its files beside it."""
+    """Convert a script text, write the output files next to it and return the result."""
     script = folder / name
     script.write_bytes(text if isinstance(text, bytes) else text.encode())
     made = convert(script, defined)
@@ -31,7 +31,7 @@ def made_of(folder: Path, text: str | bytes, name: str = "opensips.cfg", **defin
 
 
 def mistakes(folder: Path) -> list[str]:
-    """What `sipherd check` would say."""
+    """Return the lint errors that `sipherd check` would report."""
     settings = load(folder / "sipherd.toml")
     script = settings.routing.script
     code = compile_script(script)
@@ -46,13 +46,13 @@ REFUSAL = """\
 
 
 def body(made: Made) -> str:
-    """What the main function does, once the Route of new requests has been looked at."""
+    """Return the body of `on_request`, without the check for a preloaded Route."""
     text = made.files["routing.py"].partition("async def on_request")[2]
     return text.partition("\n\n\n")[0].partition('."""\n')[2].replace(REFUSAL, "", 1)
 
 
 def one(folder: Path, text: str) -> str:
-    """What a few lines in the main route become."""
+    """Return the Python code generated for a few lines of the main route."""
     made = made_of(folder, ROUTE.format(text))
     assert mistakes(folder) == []
     return "\n".join(line.strip() for line in body(made).strip().split("\n"))
@@ -85,8 +85,9 @@ def test_the_policy_does_what_the_script_did(office):
     assert stranger[-1].line == "403 Staff only"
 
 
-def test_what_a_failure_route_did_follows_the_relay(tmp_path):
-    text = OFFICE.read_text().replace("rtpengine_manage", "force_rport")  # no engine is here
+def test_failure_route_logic_runs_after_the_relay(tmp_path):
+    # no media relay is running
+    text = OFFICE.read_text().replace("rtpengine_manage", "force_rport")
     made_of(tmp_path, text, "office.cfg")
     kit = PolicyKit(settings=tmp_path / "sipherd.toml", users={"alice": "secret"})
     kit.register("sip:bob@office.example.com", "sip:bob@192.0.2.2:5060")
@@ -98,7 +99,7 @@ def test_what_a_failure_route_did_follows_the_relay(tmp_path):
 
 
 @pytest.mark.parametrize("names", [{}, {"WITH_NOTHING": ""}])
-def test_no_line_is_missing(tmp_path, names):
+def test_report_covers_every_script_line(tmp_path, names):
     made = made_of(tmp_path, OFFICE.read_bytes(), "office.cfg", **names)
     lines = OFFICE.read_text().splitlines()
     says = {
@@ -137,7 +138,7 @@ REPORTED = [
 ]
 
 
-def test_the_report_says_what_has_become_of_each_line(tmp_path):
+def test_report_gives_the_outcome_of_each_line(tmp_path):
     made = made_of(tmp_path, "".join(f"{line}\n" for line, _ in REPORTED))
     assert [each.entry.text for each in made.told] == [said for _, said in REPORTED]
 
@@ -151,18 +152,18 @@ def test_the_report_says_what_has_become_of_each_line(tmp_path):
         ('route { t_on_failure("F"); t_relay(); } failure_route[F] { loose_route(); }', True),
     ],
 )
-def test_a_route_in_a_new_request_is_refused_unless_the_script_looks(tmp_path, text, is_refused):
+def test_preloaded_route_is_rejected_unless_the_script_handles_it(tmp_path, text, is_refused):
     assert (REFUSAL in made_of(tmp_path, text).files["routing.py"]) == is_refused
 
 
-def test_a_password_is_in_no_report(tmp_path, capsys):
+def test_passwords_do_not_appear_in_the_report(tmp_path, capsys):
     command.run(OFFICE, tmp_path / "new", [])
     said = capsys.readouterr()
     assert "s3cret" in (tmp_path / "new" / "sipherd.toml").read_text()
     assert "s3cret" not in said.out + said.err + (tmp_path / "new" / "convert.txt").read_text()
 
 
-def test_what_happens_without_a_request_is_to_be_decided(tmp_path):
+def test_startup_route_actions_need_a_manual_decision(tmp_path):
     text = 'startup_route {\n\txlog("up");\n\traise_event("up", "mq:guest:s3cret@192.0.2.9");\n}\n'
     made = made_of(tmp_path, text + ROUTE.format("t_relay();"))
     (decision,) = [each for each in made.told if each.entry.verdict == "to decide"]
@@ -170,13 +171,13 @@ def test_what_happens_without_a_request_is_to_be_decided(tmp_path):
     assert "mq:guest:***@192.0.2.9" in made.files["convert.txt"]
 
 
-def test_work_that_was_done_is_kept(tmp_path):
+def test_second_conversion_does_not_overwrite_the_first(tmp_path):
     command.run(OFFICE, tmp_path, [])
     with pytest.raises(SipherdError, match="already exists"):
         command.run(OFFICE, tmp_path, [])
 
 
-def test_its_own_tests_pass(tmp_path):
+def test_generated_tests_pass(tmp_path):
     command.run(OFFICE, tmp_path, [])
     found: dict[str, object] = {"__name__": "test", "__file__": str(tmp_path / "test_routing.py")}
     exec(compile((tmp_path / "test_routing.py").read_text(), "test_routing.py", "exec"), found)
@@ -187,10 +188,10 @@ def test_its_own_tests_pass(tmp_path):
         test()
 
 
-# -- what refuses ---------------------------------------------------------------------------------
+# -- unconvertible code fails closed --------------------------------------------------------------
 
 
-def test_what_is_unknown_refuses(tmp_path):
+def test_unknown_function_causes_a_500(tmp_path):
     made = made_of(tmp_path, ROUTE.format('if (moon_is_full("x")) exit;\nt_relay();'))
     assert mistakes(tmp_path) == []
     kit = PolicyKit(settings=tmp_path / "sipherd.toml")
@@ -200,20 +201,20 @@ def test_what_is_unknown_refuses(tmp_path):
     assert (decision.line.number, decision.entry.cost) == (2, "safety")
 
 
-def test_a_block_that_cannot_be_read_refuses(tmp_path):
+def test_unparsable_block_raises_at_run_time(tmp_path):
     made = made_of(tmp_path, "route{\n\tif (a b) { exit; }\n}\nroute[X] {\n\texit;\n}\n")
     assert "raise NotImplementedError" in body(made)
     assert mistakes(tmp_path) == []
 
 
-def test_a_table_is_emptied_and_a_key_with_colons_is_no_type(tmp_path):
+def test_truncate_becomes_delete_and_colons_in_a_key_are_not_a_cast(tmp_path):
     text = one(tmp_path, 'sql_query("cb", "TRUNCATE TABLE desk");\nt_relay();')
     assert 'sql_execute("DELETE FROM desk")' in text
     count = 'sql_query("cb", "INSERT INTO desk (n) VALUES ($sht(a=>seat::4))");\nt_relay();'
     assert "VALUES (:" in one(tmp_path, count)
 
 
-def test_a_statement_with_a_hole_is_left_to_a_person(tmp_path):
+def test_sql_with_a_variable_table_name_needs_manual_conversion(tmp_path):
     made = made_of(tmp_path, ROUTE.format('avp_db_query("SELECT a FROM $avp(t)", "$avp(a)");'))
     assert "raise NotImplementedError" in body(made)
     assert "SQL injection risk" in made.files["convert.txt"]
@@ -222,7 +223,7 @@ def test_a_statement_with_a_hole_is_left_to_a_person(tmp_path):
 # -- conditions and values ------------------------------------------------------------------------
 
 
-def test_a_refusal_before_another_route_relays_is_to_be_decided(tmp_path):
+def test_rejection_before_another_route_relays_needs_a_manual_decision(tmp_path):
     made = made_of(
         tmp_path,
         'route {\n\tif (!ds_select_dst("1", "4")) {\n\t\tsend_reply(480, "Nobody");\n\t\texit;\n'
@@ -244,7 +245,7 @@ def test_a_refusal_before_another_route_relays_is_to_be_decided(tmp_path):
         ),
     ],
 )
-def test_a_registrar_in_the_middle_that_mirrors(tmp_path, mode, insertion, ours, decisions):
+def test_mid_registrar_in_mirror_mode(tmp_path, mode, insertion, ours, decisions):
     made = made_of(
         tmp_path,
         f'modparam("mid_registrar", "mode", {mode})\n'
@@ -265,7 +266,7 @@ def test_a_registrar_in_the_middle_that_mirrors(tmp_path, mode, insertion, ours,
         ("$var(flags)", "", 1),
     ],
 )
-def test_codecs_that_the_callee_is_offered(tmp_path, flags, ours, decisions):
+def test_rtpengine_codec_flags_are_converted(tmp_path, flags, ours, decisions):
     offer = f'$var(flags) = "codec-strip=opus";\nrtpengine_offer("{flags}");\nt_relay();'
     made = made_of(
         tmp_path, ROUTE.format(f'if (!is_method("INVITE") || has_totag()) exit;\n{offer}')
@@ -284,7 +285,7 @@ modparam("rtimer", "exec", "timer=ta;route=CLEAN")
     ("settings", "head", "seconds"),
     [("", "timer_route[clean, 300]", 300), (CLOCK, "route[CLEAN]", 60)],
 )
-def test_work_by_the_clock(tmp_path, settings, head, seconds):
+def test_timer_route_becomes_a_periodic_task(tmp_path, settings, head, seconds):
     work = 'sql_query("cb", "DELETE FROM desk WHERE free > 5");\n\tif ($sht(a=>x)) exit;'
     script = f"{settings}{ROUTE.format('t_relay();')}{head} {{\n\t{work}\n\t$sht(a=>x) = 1;\n}}\n"
     made = made_of(tmp_path, script, "kamailio.cfg")
@@ -300,7 +301,7 @@ def test_work_by_the_clock(tmp_path, settings, head, seconds):
 
 
 @pytest.mark.parametrize("needs", ['exec("rm x");', 'if ($si == "192.0.2.1") exit;'])
-def test_work_by_the_clock_that_needs_more_is_to_be_decided(tmp_path, needs):
+def test_unsupported_timer_route_needs_a_manual_decision(tmp_path, needs):
     work = f'{needs}\n\tavp_db_query("DELETE FROM desk WHERE free > 5");'
     made = made_of(
         tmp_path, f"{ROUTE.format('t_relay();')}timer_route[clean, 300] {{\n\t{work}\n}}\n"
@@ -335,7 +336,7 @@ ASKED = 'if (!{}) {{ www_challenge("", "0"); exit; }}\n\tsave("location");'
         ),
     ],
 )
-def test_a_password_that_the_script_reads(tmp_path, query, check, given, secret):
+def test_password_query_becomes_find_password(tmp_path, query, check, given, secret):
     made = made_of(tmp_path, SPEC.format(f"{query}\n\t{ASKED.format(check)}"))
     assert mistakes(tmp_path) == []
     assert "sql_query" not in body(made)
@@ -356,7 +357,7 @@ def test_a_password_that_the_script_reads(tmp_path, query, check, given, secret)
         + ASKED.format('pv_www_authorize("") && !www_authorize("", "subscriber")'),
     ],
 )
-def test_a_password_from_elsewhere_refuses(tmp_path, lines):
+def test_password_from_another_source_fails_closed(tmp_path, lines):
     made = made_of(tmp_path, SPEC.format(lines))
     assert "missing(" in body(made)
     assert "find_password(server: Server" not in made.files["routing.py"]
@@ -391,7 +392,7 @@ route[CLEAN] {
 """
 
 
-def test_an_edge_proxy_with_passwords_of_its_own(tmp_path):
+def test_edge_proxy_with_its_own_password_table(tmp_path):
     made_of(tmp_path, EDGE, "kamailio.cfg")
     kit = PolicyKit(settings=tmp_path / "sipherd.toml")
     kit.database.script(
@@ -416,7 +417,7 @@ def test_an_edge_proxy_with_passwords_of_its_own(tmp_path):
     assert kit.database.connection.execute("SELECT * FROM calls").fetchall() == []
 
 
-def test_a_second_choice_of_gateways_is_not_lost(tmp_path):
+def test_fallback_after_gateway_selection_is_reported(tmp_path):
     made = made_of(
         tmp_path,
         "route {\n\troute(CHOOSE);\n\tt_relay();\n}\nroute[CHOOSE] {\n"
@@ -426,7 +427,7 @@ def test_a_second_choice_of_gateways_is_not_lost(tmp_path):
     assert "if no gateway is available" in decision.entry.text
 
 
-# -- files as people have them --------------------------------------------------------------------
+# -- real-world files -----------------------------------------------------------------------------
 
 PLAIN = ROUTE.format('\tsend_reply(404, "Größe");')
 
@@ -442,7 +443,7 @@ PLAIN = ROUTE.format('\tsend_reply(404, "Größe");')
         PLAIN.replace("\n", "\r\0").encode(),
     ],
 )
-def test_every_encoding_gives_the_same(tmp_path, data):
+def test_every_encoding_gives_the_same_result(tmp_path, data):
     assert decode(data) == PLAIN
     assert body(made_of(tmp_path, data)).strip() == 'request.reply(404, "Größe")'
 
@@ -458,7 +459,7 @@ def test_includes_are_followed_and_missing_ones_named(tmp_path):
     assert decision.entry.text == "gone.cfg was not found: add it and convert again"
 
 
-def test_names_on_the_command_line_choose_a_branch(tmp_path):
+def test_command_line_defines_select_an_ifdef_branch(tmp_path):
     text = "#!ifdef NIGHT\nroute{ t_relay(); }\n#!else\nroute{ exit; }\n#!endif\n"
     assert body(made_of(tmp_path, text)).strip() == "request.drop()"
     assert body(made_of(tmp_path, text, NIGHT="")).strip() == "request.relay()"
@@ -471,14 +472,14 @@ def test_names_on_the_command_line_choose_a_branch(tmp_path):
         *("debugfile(`made')", "maketemp(`madeXXXXXX')", "mkstemp(`madeXXXXXX')"),
     ],
 )
-def test_a_template_runs_no_commands_and_makes_no_files(tmp_path, call):
+def test_m4_template_runs_no_commands_and_creates_no_files(tmp_path, call):
     script = tmp_path / "-x.cfg"
     script.write_text(f"define(`A', `1')dnl\n{call}\nroute {{ exit; }}\n")
     assert lines_of(script, tmp_path)
     assert list(tmp_path.iterdir()) == [script]
 
 
-def test_m4_is_named_where_it_is_missing(tmp_path, monkeypatch):
+def test_missing_m4_is_reported(tmp_path, monkeypatch):
     monkeypatch.setenv("PATH", str(tmp_path))
     with pytest.raises(SipherdError, match="is written for m4, which is not installed here"):
         made_of(tmp_path, "dnl\n")
@@ -491,10 +492,10 @@ def test_m4_runs_first(tmp_path):
     assert " was preprocessed with m4." in made.files["convert.txt"]
 
 
-# -- what scripts of others have shown ------------------------------------------------------------
+# -- cases found in third-party scripts -----------------------------------------------------------
 
 
-def test_what_ends_a_branch_route_lets_the_relay_follow(tmp_path):
+def test_exit_in_a_branch_route_does_not_stop_the_relay(tmp_path):
     made = made_of(
         tmp_path,
         'route {\n\tt_on_branch("floor");\n\tt_relay();\n}\n'
@@ -509,7 +510,7 @@ def test_what_ends_a_branch_route_lets_the_relay_follow(tmp_path):
 
 
 @pytest.mark.parametrize("end", ["", "return;", "break;", "exit;"])
-def test_nobody_goes_on_after_a_challenge(tmp_path, end):
+def test_processing_stops_after_a_digest_challenge(tmp_path, end):
     text = (
         'route {\n\troute(ASK);\n\tsave("location");\n}\n'
         'route[ASK] {\n\tif (!www_authorize("", "subscriber")) {\n'
@@ -554,11 +555,11 @@ def test_nobody_goes_on_after_a_challenge(tmp_path, end):
         ),
     ],
 )
-def test_calls_do_what_they_did(tmp_path, theirs, ours):
+def test_script_calls_convert_to_their_equivalents(tmp_path, theirs, ours):
     assert ours in one(tmp_path, theirs)
 
 
-def test_records_in_tables_and_a_list_with_gaps_pass_the_check(tmp_path):
+def test_database_accounting_and_placeholder_dispatcher_list_pass_check(tmp_path):
     (tmp_path / "dispatcher.list").write_text("1 sip:<change_it>:5060 0 0\n1 sip:10.0.0.7 0 0\n")
     made = made_of(
         tmp_path,
@@ -571,7 +572,7 @@ def test_records_in_tables_and_a_list_with_gaps_pass_the_check(tmp_path):
     ).replace("sip:", "")
 
 
-def test_nothing_is_dropped_behind_a_relay(tmp_path):
+def test_request_is_not_dropped_after_a_relay(tmp_path):
     text = (
         'route {\n\troute(HOME);\n}\nroute[HOME] {\n\tif ($rU == "1") return;\n'
         '\tif (!lookup("location")) {\n\t\tsend_reply(404, "No");\n\t\texit;\n\t}\n'
@@ -584,7 +585,7 @@ def test_nothing_is_dropped_behind_a_relay(tmp_path):
     assert kit.request("INVITE", "sip:1@127.0.0.1") == []
 
 
-def test_a_description_is_no_part_of_a_value(tmp_path):
+def test_descr_text_is_not_part_of_a_parameter_value(tmp_path):
     text = 'box.ip = "10.0.0.7" descr "where calls go"\n' + ROUTE.format(
         "$du = 'sip:' + $sel(cfg_get.box.ip);\nt_relay();"
     )
@@ -594,14 +595,14 @@ def test_a_description_is_no_part_of_a_value(tmp_path):
 @pytest.mark.parametrize(
     "url", ["redis://127.0.0.1:6379", "mysql://u:pw@[% host %]/db", "mysql://u:pw@10.0.0.1/db"]
 )
-def test_any_address_of_a_database_passes_the_check(tmp_path, url):
+def test_any_database_url_passes_the_check(tmp_path, url):
     text = f'modparam("dialog", "db_url", "{url}")\nmodparam("dialog", "db_mode", 1)\n'
     made = made_of(tmp_path, text + ROUTE.format('create_dialog("B");\nt_relay();'))
     assert mistakes(tmp_path) == []
     assert "which host?" not in made.files["convert.txt"] or "%" in url
 
 
-def test_a_script_for_another_language_is_named(tmp_path):
+def test_script_using_another_language_engine_is_rejected(tmp_path):
     script = tmp_path / "kamailio.cfg"
     script.write_text('loadmodule "tm.so"\ncfgengine "lua"\n')
     with pytest.raises(SipherdError, match=r"kamailio\.cfg:2: the routing logic is in an external"):
@@ -619,7 +620,7 @@ def test_every_name_is_imported(tmp_path):
     assert "import Any" in text
 
 
-def test_a_name_is_no_number(tmp_path):
+def test_non_numeric_user_fails_numeric_comparisons(tmp_path):
     text = (
         "if ($rU > 100 && $rU < 200) {\n\tsend_reply(404, 'No');\n\texit;\n}\nsend_reply(486, 'B');"
     )
@@ -653,13 +654,13 @@ def test_a_name_is_no_number(tmp_path):
         ),
     ],
 )
-def test_sides_that_are_hidden_stay_so(tmp_path, modules, line, ours):
+def test_topology_hiding_is_preserved(tmp_path, modules, line, ours):
     made = made_of(tmp_path, modules + ROUTE.format(f"{line}\nt_relay();"))
     assert mistakes(tmp_path) == []
     assert ours in [each.strip() for each in body(made).split("\n")]
 
 
-def test_hiding_within_a_condition_gets_a_line_of_its_own(tmp_path):
+def test_topology_hiding_in_a_condition_becomes_a_statement(tmp_path):
     text = "if (!{} || !topology_hiding()) {{\n\tsend_reply(500, 'No');\n\texit;\n}}\nt_relay();"
     made = one(tmp_path, text.format("record_route()"))
     assert made == "request.record_route()\nrequest.hide()\nrequest.relay()"
@@ -668,7 +669,7 @@ def test_hiding_within_a_condition_gets_a_line_of_its_own(tmp_path):
     assert made.endswith("return\nrequest.hide()\nrequest.relay()")
 
 
-def test_a_variable_may_have_a_long_row_of_transformations(tmp_path):
+def test_variable_may_have_a_long_chain_of_transformations(tmp_path):
     row = "{s.trim}" * 30 + "{s.tolower}"
     made = made_of(tmp_path, f"route {{ $rU = $(fU{row}); t_relay(); }}")
     assert ".lower()" in made.files["routing.py"].partition("def on_request")[2]

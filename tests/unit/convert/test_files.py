@@ -1,9 +1,10 @@
-"""Scripts with the files beside them, and the settings and reports that come of it: files.txt.
+"""Golden tests (files.txt): scripts with companion files, and their settings and reports.
 
-`-- NAME` begins another file, HERE is the folder of the script, and a script without a main route
-gets one that relays. Every result has to pass `sipherd check`.
-`.venv/bin/pytest tests/unit/convert/test_files.py --rewrite` writes it anew. Read the difference:
-you decide whether it is right.
+`-- NAME` starts another file, HERE is the script's directory, and a script without a main route
+gets one that relays. Every result must pass `sipherd check`.
+
+`.venv/bin/pytest tests/unit/convert/test_files.py --rewrite` regenerates the file. Review the diff
+to decide whether it is correct.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ PLAIN = re.compile(
 
 
 def shown(folder: Path, title: str, files: str) -> str:
-    """Report, settings and policy; in short, unless the title says "report" or "laid out"."""
+    """Return report, settings and policy, abridged unless the title has "report" or "laid out"."""
     script, *more = re.split(r"\n-- (\S+)", files.replace("HERE", str(folder)))
     for name, text in zip(more[::2], more[1::2], strict=True):
         (folder / name).parent.mkdir(exist_ok=True)
@@ -53,7 +54,7 @@ def shown(folder: Path, title: str, files: str) -> str:
 
 
 @pytest.mark.parametrize(("title", "text"), [pytest.param(*s, id=s[0]) for s in sections(FILES)])
-def test_files_become_what_was_read(tmp_path, title, text, request):
+def test_converted_files_match_the_golden_file(tmp_path, title, text, request):
     files = text.partition("\n----\n")[0]
     now = f"{files}\n----\n{shown(tmp_path, title, files)}"
     assert now == recorded(request, FILES, title, text, now)

@@ -1,6 +1,6 @@
-"""Scripts made by chance, of conditions, variables and routes: their policies do what they say.
+"""Random scripts of conditions, variables and routes: the policy must behave like the script.
 
-Each piece of a script comes with the same in Python, where `r` is the request.
+Each script fragment is paired with equivalent Python, in which `r` is the request.
 """
 
 from __future__ import annotations
@@ -75,13 +75,13 @@ def below(head: str, body: str) -> str:
 
 
 class Author:
-    """Writes a script; a route calls only those that were written before it."""
+    """A random script generator; a route calls only routes generated before it."""
 
     def __init__(self, seed: int) -> None:
         self.pick = Random(seed).choice
         self.marks = count(10)
         self.questions, self.actions = [*QUESTIONS], [*ACTIONS]
-        self.asked: list[Piece] = []  # scripts repeat themselves
+        self.asked: list[Piece] = []  # conditions to reuse, as real scripts do
 
     def one_of(self, pieces: list[Piece]) -> Piece:
         choices = {"method": METHODS, "other": METHODS, "x": "ab", "n": "123"}
@@ -141,7 +141,7 @@ class Author:
 
 
 def lookup(r: SimpleNamespace) -> bool:
-    """User 1 has a phone."""
+    """Model `lookup("location")`, where only user 1 is registered."""
     if r.user != 1:
         return False
     r.user, r.host, r.hop = 2, 12, None
@@ -149,7 +149,7 @@ def lookup(r: SimpleNamespace) -> bool:
 
 
 def meant(code: CodeType, **given: object) -> tuple[object, ...]:
-    """What the script does with a request."""
+    """Run the Python model of the script on a request and return the outcome."""
     r = SimpleNamespace(a=0, b=0, text=None, flags=set(), host=9, hop=None, end=None, **given)
     r.added, r.told, r.answered, r.status = [], [], [], 486
     with suppress(SystemExit):
@@ -165,7 +165,7 @@ def marks(sent: Sent) -> list[int]:
 
 
 def done(kit: PolicyKit, method: str, in_dialog: bool, user: int, names: str) -> tuple[object, ...]:
-    """What the policy does with it, and with the answers 180 and 486."""
+    """Run the policy on a request and on 180 and 486 responses; return the outcome."""
     uri = f"sip:{user}@192.0.2.9"
     to = uri + ">;tag=1\r\nX-Rest: <" * in_dialog
     found = kit.request(method, uri, to=to, headers={f"X-{name}": "1" for name in names})
@@ -182,7 +182,7 @@ def done(kit: PolicyKit, method: str, in_dialog: bool, user: int, names: str) ->
 
 
 @pytest.mark.parametrize("seed", range(40))
-def test_a_policy_does_what_its_script_says(tmp_path, seed):
+def test_policy_behaves_like_its_script(tmp_path, seed):
     text, meaning = Author(seed).script()
     made = made_of(tmp_path, 'loadmodule "kex.so"\n' * (seed % 2) + text)
     is_open = "move it into a separate condition" in made.files["convert.txt"]

@@ -1,9 +1,10 @@
-"""Single lines of scripts, and what becomes of each: lines.txt, routes.txt, calls.txt.
+"""Golden tests for single script lines: lines.txt, routes.txt and calls.txt.
 
-Behind each line stands what becomes of it before `t_relay()`, and of that. What is to be decided
+Each line is converted with a `t_relay()` after it, and is followed by the result. Manual decisions
 (!) and settings come first; `end` is the end of the script, `refuse` an error, and ¶ a new line.
-`.venv/bin/pytest tests/unit/convert/test_lines.py --rewrite` writes it anew. Read the difference:
-you decide whether it is right.
+
+`.venv/bin/pytest tests/unit/convert/test_lines.py --rewrite` regenerates the files. Review the diff
+to decide whether it is correct.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ SHORT = (
     (r"request\.drop\(\)(?:; return)?", "end"),
     (r"raise NotImplementedError\(.*\)", "refuse"),
 )
-FRAMES = {  # where the lines of a section stand, and what is shown of the whole
+FRAMES = {  # per section: the enclosing script, and a regex for the part shown
     "after which answers the next gateway is tried": (
         'route { ds_select_dst(1, 4); t_on_failure("F"); t_relay(); }\nfailure_route[F] { %s }\n'
         "route[NEXT] { if (ds_next_dst()) t_relay(); }",
@@ -50,7 +51,7 @@ BECOMES = "  =>  "
 
 
 def becomes(folder: Path, title: str, line: str) -> str:
-    """What a line becomes, in one."""
+    """Return the conversion of a script line as a single line."""
     frame, shown = FRAMES.get(title, ("%s" if "route {" in line else "%s\nt_relay();", ""))
     text = said(folder, title, frame.replace("%s", line).replace(" ¶ ", "\n"), width=999)
     if shown:
@@ -65,7 +66,7 @@ def becomes(folder: Path, title: str, line: str) -> str:
 
 
 @pytest.mark.parametrize(("path", "title", "text"), SECTIONS)
-def test_a_line_becomes_what_was_read(path, title, text, tmp_path, request):
+def test_converted_line_matches_the_golden_file(path, title, text, tmp_path, request):
     lines = [re.split(" +=>(?: |$)", row)[0] for row in text.replace("\n    ", " ").split("\n")]
     rows = (f"{line}{BECOMES}{becomes(tmp_path, title, line)}" for line in lines)
     found = "\n".join(

@@ -1,7 +1,7 @@
-"""A few lines of a script, and what `sipherd convert` makes of them: pieces.txt.
+"""Golden tests (pieces.txt): script fragments and their `sipherd convert` output.
 
-`.venv/bin/pytest tests/unit/convert/test_pieces.py --rewrite` writes it anew. Read the difference:
-you decide whether it is right.
+`.venv/bin/pytest tests/unit/convert/test_pieces.py --rewrite` regenerates the file. Review the diff
+to decide whether it is correct.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from tests.unit.convert.test_conversion import REFUSAL, made_of
 from workers.convert.policy import HELPERS
 
 PIECES = Path(__file__).parent / "pieces.txt"
-USUAL = (  # what every conversion has
+USUAL = (  # boilerplate present in every conversion
     *('[listen]\nudp = ["127.0.0.1:5060"]\n\n', '[routing]\nscript = "routing.py"\n\n'),
     '[registrar]\nshort_expires = "raise"                # same as the original server\n\n',
 )
@@ -31,14 +31,14 @@ SETTING = re.compile(r"(?:#!|;|modparam|loadmodule|[a-z][\w.]* *=[^=])")
 
 
 def pieces() -> Iterator[tuple[str, str, str]]:
-    """The title of each, its lines, and what they become."""
+    """Yield the title, script lines and expected output of each fragment."""
     for title, text in sections(PIECES):
         lines, _, made = text.partition("\n----\n")
         yield title, lines, made
 
 
 def script_of(title: str, lines: str) -> str:
-    """The whole script; lines without a route block belong to the main one."""
+    """Return a complete script; lines outside a route block go into the main route."""
     head = 'loadmodule "kex.so"\n' if title.startswith("Kamailio") else ""
     if re.search(r"^\w*route\b[^(]*\{", lines, re.MULTILINE):
         return head + lines + "\n"
@@ -48,7 +48,7 @@ def script_of(title: str, lines: str) -> str:
 
 
 def said(folder: Path, title: str, lines: str, width: int = WIDTH) -> str:
-    """What is to be decided, the settings, and the functions, without what is always there."""
+    """Return the manual decisions, settings and functions, without boilerplate."""
     script = script_of(title, lines)
     made = made_of(folder, script, "x.cfg")
     rows = script.split("\n")
@@ -70,7 +70,7 @@ def said(folder: Path, title: str, lines: str, width: int = WIDTH) -> str:
 
 
 def section_of(text: str, width: int) -> str:
-    """A section of settings in one line, where there is room."""
+    """Return a settings section, on one line if it fits."""
     head, *rows = (re.sub("  +#", "  #", row) for row in text.strip("\n").split("\n"))
     whole = f"{head} {'; '.join(rows)}"
     return (
@@ -79,7 +79,7 @@ def section_of(text: str, width: int) -> str:
 
 
 def statements(policy: str) -> list[str]:
-    """Each in one line."""
+    """Return the policy's statements, each joined into one line."""
     found, depth = list[str](), 0
     for row in filter(str.strip, policy.split("\n")):
         if not depth:
@@ -94,7 +94,7 @@ def statements(policy: str) -> list[str]:
 
 
 def folded(rows: list[str], width: int = WIDTH) -> Iterator[str]:
-    """What is done under a condition stands behind it, where there is room."""
+    """Yield the rows, joining a block to its condition's line if it fits."""
     while rows:
         row, indent = rows.pop(0), " " * 4
         indent += row[: len(row) - len(row.lstrip())]
@@ -107,6 +107,6 @@ def folded(rows: list[str], width: int = WIDTH) -> Iterator[str]:
 
 
 @pytest.mark.parametrize(("title", "lines", "made"), [pytest.param(*p, id=p[0]) for p in pieces()])
-def test_lines_become_what_was_read(tmp_path, title, lines, made, request):
+def test_converted_fragment_matches_the_golden_file(tmp_path, title, lines, made, request):
     known, now = (f"{lines}\n----\n{each}" for each in (made, said(tmp_path, title, lines)))
     assert now == recorded(request, PIECES, title, known, now)

@@ -1,7 +1,7 @@
-"""Whole scripts, and all that `sipherd convert` makes of them.
+"""Golden tests: complete scripts and the full output of `sipherd convert`.
 
-`.venv/bin/pytest tests/unit/convert/test_recorded.py --rewrite` records it anew. Read the
-difference line by line against the script: you decide whether it is right.
+`.venv/bin/pytest tests/unit/convert/test_recorded.py --rewrite` regenerates the output. Review the
+diff line by line against the script to decide whether it is correct.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ RECORDED = Path(__file__).parent / "recorded"
 
 
 @pytest.mark.parametrize("name", ["carrier", "company"])
-def test_a_script_becomes_what_was_read(tmp_path, name, request):
+def test_converted_script_matches_the_golden_file(tmp_path, name, request):
     folder = tmp_path / "new"
     command.run(RECORDED / f"{name}.cfg", folder, [])
     assert mistakes(folder) == []

@@ -1,4 +1,4 @@
-"""The tests that `sipherd convert` writes beside a policy."""
+"""The tests that `sipherd convert` generates for a converted policy."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from tests.unit.convert.test_conversion import ROUTE, made_of
 from workers.convert import generated_tests
 
 
-def test_each_set_that_a_policy_names_gets_a_gateway():
+def test_each_gateway_set_in_the_policy_gets_a_gateway():
     policy = 'relay_to("load_balancer:a-1.b"); relay_to(b"dispatcher:2", "dispatcher:2")'
     assert generated_tests.gateways_in(
         policy, {"gateways": {"dispatcher": {"keep_uri": True}}}
@@ -16,7 +16,7 @@ def test_each_set_that_a_policy_names_gets_a_gateway():
     }
 
 
-def test_a_phone_is_registered_and_what_is_left_open_has_its_place(tmp_path, capsys):
+def test_generated_tests_register_a_phone_and_mark_open_decisions(tmp_path, capsys):
     lines = 'if (!lookup("location")) moon(); t_relay();'
     policy = made_of(tmp_path, ROUTE.format(lines), "old-one.cfg").files["routing.py"]
     text = generated_tests.tests_of(tmp_path, "127.0.0.1", policy)

@@ -1,4 +1,4 @@
-"""What a caller, a stranger or a gateway sees of a converted script is what the old one did."""
+"""A converted script behaves like the original, as seen by callers and gateways."""
 
 from __future__ import annotations
 
@@ -19,18 +19,18 @@ GATEWAY = {"members": {"a": {"uri": "sip:192.0.2.7"}}}
 
 
 def kit_of(folder: Path, text: str, **given: object) -> PolicyKit:
-    """A server with what a script has become."""
+    """Return a `PolicyKit` that runs the converted script."""
     made_of(folder, text, "kamailio.cfg")
     assert mistakes(folder) == []
     return PolicyKit(settings=folder / "sipherd.toml", users=USERS, **given)  # type: ignore[arg-type]
 
 
 def call(kit: PolicyKit, uri: str, **given: object) -> str:
-    """To whom an INVITE goes, or how it is answered."""
+    """Send an INVITE and return the forwarded request or the response, as text."""
     return str(kit.request("INVITE", uri, **given)[-1])  # type: ignore[arg-type]
 
 
-# -- where a request goes -------------------------------------------------------------------------
+# -- request routing ------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
@@ -41,7 +41,7 @@ def call(kit: PolicyKit, uri: str, **given: object) -> str:
         'if (!lookup("location")) { send_reply(404, "No"); exit; }\nt_relay();',
     ],
 )
-def test_a_new_request_does_not_choose_its_own_way(tmp_path, lines):
+def test_initial_request_with_a_preloaded_route_is_rejected(tmp_path, lines):
     kit = kit_of(tmp_path, ROUTE.format(lines))
     kit.register("sip:bob@127.0.0.1", "sip:bob@192.0.2.2:5060")
     route = {"Route": "<sip:192.0.2.66;lr>"}
@@ -62,7 +62,7 @@ def test_a_new_request_does_not_choose_its_own_way(tmp_path, lines):
             '$ru = "sip:1@192.0.2.9:99";\nrewritehostport("192.0.2.8");',
             "192.0.2.8:5060 INVITE sip:1@192.0.2.8",
         ),
-        # A next hop stays, whatever becomes of the Request-URI.
+        # The next hop is kept when the Request-URI changes.
         (
             '$du = "sip:192.0.2.7";\n$ru = "sip:1@192.0.2.9";',
             "192.0.2.7:5060 INVITE sip:1@192.0.2.9",
@@ -71,7 +71,7 @@ def test_a_new_request_does_not_choose_its_own_way(tmp_path, lines):
             '$ru = "sip:1@192.0.2.9";\n$du = "sip:192.0.2.7";',
             "192.0.2.7:5060 INVITE sip:1@192.0.2.9",
         ),
-        # So does it where nobody is registered, and goes where somebody is.
+        # lookup() keeps the next hop if the user is not registered, and clears it otherwise.
         (
             '$du = "sip:192.0.2.7";\nif (lookup("location")) append_hf("X-A: b\\r\\n");',
             "192.0.2.7:5060 INVITE sip:9@192.0.2.50",
@@ -87,13 +87,13 @@ def test_a_new_request_does_not_choose_its_own_way(tmp_path, lines):
         ),
     ],
 )
-def test_what_is_changed_step_by_step_goes_out_whole(tmp_path, lines, sent):
+def test_incremental_uri_changes_are_all_applied(tmp_path, lines, sent):
     kit = kit_of(tmp_path, ROUTE.format(f"{lines}\nt_relay();"))
     kit.register("sip:bob@127.0.0.1", "sip:bob@192.0.2.2:5060")
     assert call(kit, "sip:9@192.0.2.50") == sent
 
 
-def test_a_gateway_gets_the_number_that_the_script_has_made(tmp_path):
+def test_gateway_gets_the_number_rewritten_by_the_script(tmp_path):
     lines = '$ru = "sip:49" + $rU + "@example.com";\nds_select_dst("1", "4");\nt_relay();'
     assert "keep_uri = true" in made_of(tmp_path, ROUTE.format(lines)).files["sipherd.toml"]
     kit = kit_of(tmp_path, ROUTE.format(lines), gateways={"dispatcher:1": GATEWAY})
@@ -107,16 +107,16 @@ def test_a_gateway_gets_the_number_that_the_script_has_made(tmp_path):
         ('forward("pbx", 5080);', "sip:pbx:5080"),
     ],
 )
-def test_a_server_may_have_a_name_without_a_dot(tmp_path, lines, hop):
+def test_next_hop_may_be_a_host_name_without_a_dot(tmp_path, lines, hop):
     assert f'next_hop = b"{hop}"' in one(tmp_path, lines)
 
 
-def test_how_long_an_address_may_be_silent_is_to_be_decided(tmp_path):
+def test_response_timeout_needs_a_manual_decision(tmp_path):
     made = made_of(tmp_path, ROUTE.format("t_set_fr(0, 2000);\nt_relay();"))
     assert "request.relay(silence=2)" in made.files["convert.txt"]
 
 
-# -- who may --------------------------------------------------------------------------------------
+# -- authentication and authorization -------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
@@ -128,7 +128,7 @@ def test_how_long_an_address_may_be_silent_is_to_be_decided(tmp_path):
         'if (!www_authorize("", "subscriber")) xlog("who?");',
     ],
 )
-def test_nobody_registers_without_a_password(tmp_path, lines):
+def test_register_requires_a_password(tmp_path, lines):
     kit = kit_of(tmp_path, ROUTE.format(f'{lines}\nsave("location");'))
     alice = {"caller": "sip:alice@127.0.0.1", "to": "sip:alice@127.0.0.1"}
     contact = {"Contact": "<sip:alice@192.0.2.1>"}
@@ -139,13 +139,13 @@ def test_nobody_registers_without_a_password(tmp_path, lines):
     assert answer[-1].message.status == 200
 
 
-def test_passwords_of_another_table_are_to_be_decided(tmp_path):
+def test_credentials_in_another_table_need_a_manual_decision(tmp_path):
     made = made_of(tmp_path, ROUTE.format('if (!www_authorize("", "phones")) exit;\nt_relay();'))
     assert "authorize() reads the table subscriber, not phones" in made.files["convert.txt"]
 
 
 @pytest.mark.parametrize("flag", ["INTERNATIONAL", "ALTERNATE", "NATIONAL"])
-def test_a_flag_for_numbers_is_none_for_nats(tmp_path, flag):
+def test_flag_with_nat_inside_a_word_is_not_a_nat_flag(tmp_path, flag):
     text = one(tmp_path, f"if ($rU =~ '^00') setflag({flag});\nif (isflagset({flag})) exit;")
     assert "behind_nat" not in text
     assert "behind_nat" in one(tmp_path, "if (isflagset(FLT_NATS)) exit;\nt_relay();")
@@ -157,7 +157,7 @@ def test_a_flag_for_numbers_is_none_for_nats(tmp_path, flag):
 @pytest.mark.parametrize(
     ("test", "holds"),
     [
-        # A condition of Kamailio's takes a text for its number.
+        # Kamailio converts a string to a number in conditions.
         ("$rU", False),
         ('$hdr(X-A) == "7"', True),
         ("$hdr(X-A)", True),
@@ -179,7 +179,7 @@ def test_a_condition_holds_for_the_same_requests(tmp_path, test, holds):
     assert [each.line for each in sent] == (["486 Yes"] if holds else [])
 
 
-def test_a_variable_may_hold_a_number_or_a_text(tmp_path):
+def test_variable_may_hold_a_number_or_a_string(tmp_path):
     lines = (
         '$avp(a) = 0;\nif ($rU == "bob") $avp(a) = "text";\nif ($avp(a) == $null) exit;\n'
         'send_reply(486, "a$avp(a)");'
@@ -189,7 +189,7 @@ def test_a_variable_may_hold_a_number_or_a_text(tmp_path):
     assert kit.request("MESSAGE", "sip:eve@127.0.0.1")[-1].line == "486 a0"
 
 
-def test_digits_that_the_old_server_did_not_know_are_named(tmp_path):
+def test_digit_class_unsupported_by_the_old_server_is_reported(tmp_path):
     made = made_of(tmp_path, ROUTE.format(r"if ($rU =~ '^\d+$') exit;" + "\nt_relay();"))
     assert r"\d never matched in the original" in made.files["convert.txt"]
 
@@ -198,7 +198,7 @@ def test_digits_that_the_old_server_did_not_know_are_named(tmp_path):
     ("route", "status"),
     [("return -1;", 480), ("return 5;", 486), ('is_method("INVITE");', 480), ("route(NO);", 480)],
 )
-def test_a_route_gives_what_it_returns_or_its_last_call_does(tmp_path, route, status):
+def test_route_result_is_its_return_value_or_its_last_call(tmp_path, route, status):
     text = (
         'loadmodule "kex.so"\nroute {\n\tif (route(ASK)) send_reply(486, "Yes");\n'
         f'\telse send_reply(480, "No");\n}}\nroute[ASK] {{\n\t{route}\n}}\n'
@@ -209,7 +209,7 @@ def test_a_route_gives_what_it_returns_or_its_last_call_does(tmp_path, route, st
 
 
 @pytest.mark.parametrize("test", ["uri == myself", "$fu == myself", 'is_myself("$rd")'])
-def test_a_script_asks_whose_the_new_uri_is(tmp_path, test):
+def test_myself_check_uses_the_rewritten_uri(tmp_path, test):
     lines = f"""$ru = "sip:1@192.0.2.9";
         if ({test}) {{ send_reply("486", "Ours"); exit; }}
         t_relay();"""
@@ -217,10 +217,10 @@ def test_a_script_asks_whose_the_new_uri_is(tmp_path, test):
     assert "192.0.2.9" in call(kit, "sip:1@127.0.0.1", caller="sip:carol@192.0.2.44")
 
 
-# -- answers --------------------------------------------------------------------------------------
+# -- responses ------------------------------------------------------------------------------------
 
 
-def test_an_answer_is_asked_for_what_it_says_itself(tmp_path):
+def test_onreply_route_conditions_examine_the_response(tmp_path):
     made = made_of(
         tmp_path,
         "route {\n\tt_relay();\n}\nonreply_route {\n\tif (!t_check_trans()) drop;\n"
@@ -232,7 +232,7 @@ def test_an_answer_is_asked_for_what_it_says_itself(tmp_path):
     assert "use reply.target for the response's source" in made.files["convert.txt"]
 
 
-def test_one_failure_route_follows_a_relay(tmp_path):
+def test_only_one_failure_route_runs_per_relay(tmp_path):
     text = """loadmodule "kex.so"
         route {
             if (has_totag() || is_method("REGISTER")) exit;
@@ -259,7 +259,7 @@ def test_one_failure_route_follows_a_relay(tmp_path):
     assert kit.answer(spare, 486)[-1].message.status == 480
 
 
-def test_a_failure_route_that_another_route_has_armed_follows(tmp_path):
+def test_failure_route_armed_in_another_route_runs(tmp_path):
     text = """route {
             route(CHOOSE);
             t_relay();
@@ -281,8 +281,8 @@ def test_a_failure_route_that_another_route_has_armed_follows(tmp_path):
     assert gone.message.status == 480
 
 
-def test_a_choice_holds_for_one_relay(tmp_path):
-    """Also where routes hand it on by request.values, and whoever is called next fails as well."""
+def test_gateway_selection_applies_to_one_relay_only(tmp_path):
+    """This holds when routes pass it via request.values and the next target fails too."""
     text = """route {
             route(CHOOSE);
             if ($rU == "3") $du = "sip:192.0.2.3";
@@ -310,7 +310,7 @@ def test_a_choice_holds_for_one_relay(tmp_path):
         assert kit.answer(voicemail, 480)[-1].message.status == 480
 
 
-def test_calls_that_are_up_have_a_failure_route_of_their_own(tmp_path):
+def test_in_dialog_requests_have_their_own_failure_route(tmp_path):
     text = """route {
             if (has_totag()) t_on_failure("LATER"); else t_on_failure("FIRST");
             t_relay();
@@ -322,14 +322,14 @@ def test_calls_that_are_up_have_a_failure_route_of_their_own(tmp_path):
     assert kit.answer(kit.request("INVITE", "sip:1@192.0.2.9")[-1], 486)[-1].message.status == 486
 
 
-def test_a_caller_is_shown_under_another_number(tmp_path):
+def test_from_user_and_domain_are_rewritten(tmp_path):
     lines = '$fU = "100";\n$fd = "example.net";\nt_relay();'
     (*_, invite) = kit_of(tmp_path, ROUTE.format(lines)).request("INVITE", "sip:1@192.0.2.9")
     assert invite.message.from_addr.uri == b"sip:100@example.net"
 
 
 @pytest.mark.parametrize(("kept", "asked"), [("", "$retcode"), ("$var(rc) = $rc;", "$var(rc)")])
-def test_who_has_phones_for_calls_alone_gets_no_message(tmp_path, kept, asked):
+def test_message_to_invite_only_contacts_gets_405(tmp_path, kept, asked):
     lines = f"""
         if (is_method("REGISTER")) {{ save("location"); exit; }}
         if (!lookup("location")) {{
@@ -348,12 +348,12 @@ def test_who_has_phones_for_calls_alone_gets_no_message(tmp_path, kept, asked):
     assert "INVITE sip:bob@192.0.2.2" in call(kit, "sip:bob@127.0.0.1")
 
 
-def test_contacts_are_loaded_before_they_are_called(tmp_path):
+def test_load_and_next_contacts_become_a_plain_relay(tmp_path):
     lines = "if (!t_load_contacts()) exit;\nif (!t_next_contacts()) exit;\nt_relay();"
     assert one(tmp_path, lines) == "request.relay()"
 
 
-def test_as_many_gateways_are_tried_as_the_script_has_asked_for(tmp_path):
+def test_gateway_attempt_limit_is_preserved(tmp_path):
     text = (
         'loadmodule "kex.so"\nroute {\n\tds_select_dst("1", "4", "2");\n\tt_on_failure("NEXT");\n'
         "\tt_relay();\n}\nfailure_route[NEXT] {\n\tif (ds_next_dst()) t_relay();\n}\n"
@@ -365,7 +365,7 @@ def test_as_many_gateways_are_tried_as_the_script_has_asked_for(tmp_path):
     ("how", "file", "said"),
     [("0", "routing.py", "key=request.message.call_id"), ("8", "sipherd.toml", "priority = 1 ")],
 )
-def test_the_gateways_of_a_list_are_called(tmp_path, how, file, said):
+def test_gateways_from_a_dispatcher_list_file_are_used(tmp_path, how, file, said):
     (tmp_path / "dispatcher.list").write_text("1 sip:192.0.2.50 0 10\n")
     settings = 'modparam("dispatcher", "list_file", "dispatcher.list")\n'
     lines = f'ds_select_dst("1", "{how}");\nt_relay();'
@@ -374,7 +374,7 @@ def test_the_gateways_of_a_list_are_called(tmp_path, how, file, said):
     assert said in (tmp_path / file).read_text()
 
 
-def test_the_report_keeps_what_is_open_in_a_route_that_comes_to_nothing(tmp_path):
+def test_report_keeps_open_decisions_of_a_route_that_is_removed(tmp_path):
     text = """route { t_on_failure("LOGIN"); t_relay(); }
         failure_route[LOGIN] { if (t_check_status("407") && uac_auth()) t_relay(); }
     """
@@ -382,7 +382,7 @@ def test_the_report_keeps_what_is_open_in_a_route_that_comes_to_nothing(tmp_path
     assert "opensips.cfg:2  set the gateway's username" in made.files["convert.txt"]
 
 
-def test_the_report_says_where_a_text_is_compared_with_a_number(tmp_path):
+def test_report_flags_a_string_compared_with_a_number(tmp_path):
     made = made_of(tmp_path, ROUTE.format("if ($hdr(X-A) != 7) exit;\nt_relay();"))
     assert "opensips.cfg:2  $hdr(X-A) is a string in the original" in made.files["convert.txt"]
 
@@ -395,14 +395,14 @@ def test_the_report_says_where_a_text_is_compared_with_a_number(tmp_path):
         ("($(rU{s.len}) - 9) / 2", "quotient(len(request.uri.user) - 9, 2)"),
     ],
 )
-def test_a_division_is_pythons_where_nothing_can_be_negative(tmp_path, value, made):
+def test_division_uses_floor_division_for_non_negative_values(tmp_path, value, made):
     assert made in one(tmp_path, f'$var(x) = {value};\nsend_reply(486, "$var(x)");')
 
 
 @pytest.mark.parametrize(
     ("first", "is_told"), [("", True), ("initval=5;", True), ("initval=0", False)]
 )
-def test_the_report_says_what_counts_from_0(tmp_path, first, is_told):
+def test_report_flags_counters_that_start_at_zero(tmp_path, first, is_told):
     table = f'modparam("htable", "htable", "t=>size=4;{first}")\n'
     lines = 'if ($shtinc(t=>$si) > 9) send_reply(503, "Too many");'
     made = made_of(tmp_path, table + KAMAILIO.format(lines), "kamailio.cfg")
@@ -413,16 +413,16 @@ def test_the_report_says_what_counts_from_0(tmp_path, first, is_told):
 @pytest.mark.parametrize(
     ("condition", "is_true"),
     [
-        ("$sht(t=>$si) == 5", True),  # where nothing is there yet
+        ("$sht(t=>$si) == 5", True),  # the key does not exist yet
         ("$sht(t=>$si) != $null", True),
         ("$hdrc(X-A) == 1", True),
         ("$sht(t=>bob) != 0", True),
         ('$fd == "Example.org"', True),
-        ("7 / $hdrc(X-B) == 0", True),  # by 0, which ends no call
+        ("7 / $hdrc(X-B) == 0", True),  # division by zero does not abort the call
         ("7 % $hdrc(X-B) > 0", False),
     ],
 )
-def test_numbers_are_those_of_the_script(tmp_path, condition, is_true):
+def test_arithmetic_matches_the_original_script(tmp_path, condition, is_true):
     table = 'modparam("htable", "htable", "t=>size=4;initval=5;")\n'
     lines = f'if ({condition}) {{ send_reply(486, "Yes"); exit; }}\nsend_reply(404, "No");'
     kit = kit_of(tmp_path, table + KAMAILIO.format(f'$sht(t=>bob) = "desk";\n{lines}'))
@@ -440,15 +440,15 @@ def test_numbers_are_those_of_the_script(tmp_path, condition, is_true):
         ('$rU = "7";\nxlog("to $rU");', "'number': b'7'"),
     ],
 )
-def test_the_log_shows_the_uri_as_it_is_by_then(tmp_path, lines, told):
+def test_log_shows_the_current_request_uri(tmp_path, lines, told):
     kit = kit_of(tmp_path, KAMAILIO.format(f"{lines}\nt_relay();"))
     kit.register("sip:bob@127.0.0.1", "sip:bob@192.0.2.2:5060")
     call(kit, "sip:bob@127.0.0.1")
     assert told in " ".join(kit.log)
 
 
-def test_who_transfers_a_call_is_asked_for_his_rights():
-    """The INVITE that the server makes of a REFER has no credentials."""
+def test_transfer_is_authorized_as_the_transferor():
+    """The INVITE that the server generates for a REFER has no credentials."""
     names: dict[str, Any] = {"Request": object}
     exec(HELPERS["claimed_user"], names)
     transferred = SimpleNamespace(transferred_by=User(b"alice", b"example.com", b"example.com"))

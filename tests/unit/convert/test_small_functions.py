@@ -1,4 +1,4 @@
-"""The small functions that a converted policy brings along."""
+"""The helper functions that are emitted into a converted policy."""
 
 from __future__ import annotations
 
@@ -67,7 +67,7 @@ def names() -> dict[str, Any]:
         ("text_of(None)", b""),
     ],
 )
-def test_values(names, asked, answer):
+def test_helper_functions_return_the_expected_values(names, asked, answer):
     assert eval(asked, names) == answer
 
 
@@ -98,7 +98,7 @@ route {
         ("4", "192.0.2.7:5071", "sip:x@192.0.2.9"),
     ],
 )
-def test_values_of_a_request(tmp_path, number, place, uri):
+def test_pseudo_variables_reflect_the_request(tmp_path, number, place, uri):
     made_of(tmp_path, SCRIPT)
     kit = PolicyKit(settings=tmp_path / "sipherd.toml")
     kit.register(f"sip:{max(number, '3')}@127.0.0.1", "sip:x@192.0.2.2:5060")

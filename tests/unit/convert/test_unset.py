@@ -1,7 +1,7 @@
-"""What a value that is not there does in the old servers, and in a converted policy: unset.txt.
+"""Behaviour of unset variables in the old servers and in a converted policy: unset.txt.
 
-The file has what Kamailio 5.6 and OpenSIPS 3.6 did when they were asked; `--rewrite` takes over
-what the policy does.
+The file records what Kamailio 5.6 and OpenSIPS 3.6 actually did; `--rewrite` updates it with what
+the policy does.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ HEADS = {
     "OpenSIPS": 'loadmodule "proto_udp.so"\nroute {\n',
 }
 ELSEWHERE = 'if ($hdr(X-Use) == "never") '
-SOURCES = {  # what precedes the use, and the variable; N is another number for each
+SOURCES = {  # setup code and variable; N is replaced by a unique number
     "avp": (f'{ELSEWHERE}$avp(aN) = "x";', "$avp(aN)"),
     "avp 5": (f"{ELSEWHERE}$avp(aN) = 5;", "$avp(aN)"),
     "var": (f'{ELSEWHERE}$var(vN) = "x";', "$var(vN)"),
@@ -36,7 +36,7 @@ SOURCES = {  # what precedes the use, and the variable; N is another number for 
 
 
 def script_of(server: str, source: str, uses: list[str]) -> str:
-    """A script that answers a request with what the use says that its header names."""
+    """Return a script that replies with the result of the use that X-Use selects."""
     before, variable = SOURCES[source]
     text = HEADS[server]
     for number, use in enumerate(uses):
@@ -57,7 +57,7 @@ def script_of(server: str, source: str, uses: list[str]) -> str:
 
 
 def done_by(folder: Path, server: str, source: str, uses: list[str]) -> list[tuple[str, bool]]:
-    """What the converted policy does for each use, and whether the report has a word on it."""
+    """Return the policy's result for each use, and whether the report flags that use."""
     made = made_of(folder, script_of(server, source, uses), "old.cfg")
     assert mistakes(folder) == []
     told = {each.line.number for each in made.told if each.entry.verdict == "to decide"}
@@ -71,7 +71,7 @@ def done_by(folder: Path, server: str, source: str, uses: list[str]) -> list[tup
 
 
 @pytest.mark.parametrize("server", HEADS)
-def test_what_is_not_there_does_what_it_did(tmp_path, server, request):
+def test_unset_values_behave_as_in_the_old_server(tmp_path, server, request):
     lines = TABLE.read_text().split("\n")
     first = next(at for at, line in enumerate(lines) if line.startswith(server)) + 1
     last = next(at for at in range(first, len(lines)) if not lines[at])

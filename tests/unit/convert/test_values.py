@@ -1,7 +1,7 @@
-"""What a script asks of a value, and what a policy asks: values.txt, a row for each question.
+"""Golden tests (values.txt): script conditions on a value and their Python, one per row.
 
-`.venv/bin/pytest tests/unit/convert/test_values.py --rewrite` writes it anew. Read the difference:
-you decide whether it is right.
+`.venv/bin/pytest tests/unit/convert/test_values.py --rewrite` regenerates the file. Review the diff
+to decide whether it is correct.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ QUESTIONS = (
 
 
 def asked(folder: Path, value: str, head: str) -> list[str]:
-    """The conditions that come of all questions about a value."""
+    """Return the Python condition generated for each test of `value`."""
     lines = (
         f'if ({question % value}) append_hf("A: {number}\\r\\n");'
         for number, question in enumerate(QUESTIONS)
@@ -47,7 +47,7 @@ def asked(folder: Path, value: str, head: str) -> list[str]:
 
 
 @pytest.mark.parametrize(("value", "text"), sections(VALUES), ids=dict(sections(VALUES)))
-def test_what_is_asked_of_a_value(value, text, tmp_path, request):
+def test_converted_conditions_match_the_golden_file(value, text, tmp_path, request):
     ours = asked(tmp_path, value, "")
     kamailio = asked(tmp_path, value, 'loadmodule "kex.so"\n')
     rows = [

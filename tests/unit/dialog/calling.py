@@ -1,4 +1,4 @@
-"""Messages of one call, for tests of what becomes of its dialog."""
+"""Builders for the SIP messages of one call, used by the dialog tests."""
 
 from __future__ import annotations
 

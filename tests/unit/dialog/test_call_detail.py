@@ -1,4 +1,4 @@
-"""The record of a call says what has happened, each thing in its own field."""
+"""Tests for the fields of a call detail record (CDR)."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ BEGAN = 1_700_000_000_000
 
 
 def call(**more: object) -> DialogRecord:
-    """Rung at two phones after 1 s, ended after 61 s."""
+    """Return the record of a call that forked to two phones and ended after 61.5 s."""
     record = DialogRecord(b"call\0from", node=17, epoch=26, counter=0x99, created_ms=BEGAN)
     record.ended_ms, record.end_reason = BEGAN + 61_500, EndReason.DOWNSTREAM_BYE
     record.from_uri, record.to_uri, record.source = b"sip:a@x", b"sip:b@x", b"192.0.2.1:5060"
@@ -51,8 +51,8 @@ ALWAYS = {
 }
 
 
-def test_a_call_that_two_have_answered():
-    """The first one has talked to the caller."""
+def test_cdr_of_call_answered_by_two_forks():
+    """The fork that answered first is recorded as the callee."""
     record = call(answered_ms=BEGAN + 1_500)
     late, first = record.callees
     late.answered_ms, late.ended_ms, first.answered_ms = BEGAN + 2_000, BEGAN + 2_500, BEGAN + 1_500
@@ -86,8 +86,8 @@ def test_a_call_that_two_have_answered():
         (EndReason.MI_TERMINATION, b"", "proxy"),
     ],
 )
-def test_a_call_that_nobody_has_answered(reason, refuser, hung_up):
-    """Whom it was with is who was last heard of."""
+def test_cdr_of_unanswered_call(reason, refuser, hung_up):
+    """The fork that responded last is recorded as the callee."""
     record = call(end_reason=reason, refuser=refuser)
     assert call_detail(record, [b"price"]) == ALWAYS | {
         "answer": None,
@@ -101,6 +101,6 @@ def test_a_call_that_nobody_has_answered(reason, refuser, hung_up):
     }
 
 
-def test_no_time_is_negative_although_clocks_differ():
+def test_cdr_durations_are_not_negative_under_clock_skew():
     detail = call_detail(call(answered_ms=BEGAN - 1, ended_ms=BEGAN - 2))
     assert (detail["setup_time"], detail["duration"]) == (0, 0)

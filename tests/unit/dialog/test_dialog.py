@@ -1,4 +1,4 @@
-"""Dialogs in several hands, their ids, their variables and profiles, and what time does to them."""
+"""Tests for dialogs shared between processes: IDs, variables, profiles and timers."""
 
 from __future__ import annotations
 
@@ -65,7 +65,7 @@ WALL_MS = 1_700_000_000_000
 
 
 class Hands:
-    """Two processes over the same tables."""
+    """Two dialog trackers over the same shared tables, simulating two processes."""
 
     def __init__(self, folder: Path, **rules: Any) -> None:
         self.table = DialogTable.create(str(folder / "dialogs.table"), 100)
@@ -101,11 +101,11 @@ def hands(tmp_path: Path) -> Hands:
     return Hands(tmp_path)
 
 
-def test_no_id_comes_twice(hands, tmp_path):
+def test_dialog_ids_are_never_reused(hands, tmp_path):
     seen = set()
     for round_ in range(3):
-        hands.table.begin_epoch(5)  # a clock that was put back
-        hands.table.touch(WALL_MS)  # what others keep in the header is elsewhere
+        hands.table.begin_epoch(5)  # the clock was set back
+        hands.table.touch(WALL_MS)  # other header fields must not overlap the ID fields
         for tracker in (hands.tracker(0), hands.tracker(1)):
             seen |= {tracker.store.new_did() for _ in range(5_000)}
         assert len(seen) == 10_000 * (round_ + 1)
@@ -117,20 +117,20 @@ def test_no_id_comes_twice(hands, tmp_path):
     assert again.take_ids() >= 30_000
 
 
-def test_a_did_is_number_epoch_and_node(hands):
-    """A process counts through a block of numbers that is its own."""
+def test_dialog_id_consists_of_counter_epoch_and_node(hands):
+    """Each process allocates IDs from its own block of counter values."""
     store, epoch = hands.tracker(0, node=0xABCD).store, hands.table.id_epoch()
     assert store.new_did()[8:] == epoch.to_bytes(4, "little") + b"\xcd\xab\0\0"
     theirs = hands.other.store.new_did()
     assert theirs[:8] not in {store.new_did()[:8] for _ in range(ID_BLOCK)}
 
 
-def test_a_did_has_one_text(hands):
+def test_dialog_and_record_format_the_dialog_id_identically(hands):
     dialog = hands.create()
     assert dialog.did.decode() == dialog.record().did
 
 
-def test_a_record_begins_with_all_that_is_known_of_a_call(hands):
+def test_new_record_contains_all_initial_call_data(hands):
     hands.one.store.rules = DialogRules(tag=b"usual")
     flags, later = at.PING_CALLER | at.CALLER_DESCRIBED, listed([(b"account", b"a@x")])
     message = parse(invite(cseq=7).data.replace(b"\r\n\r\n", b"\r\nContent-Length: 3\r\n\r\nv=0"))
@@ -170,7 +170,7 @@ def test_a_record_begins_with_all_that_is_known_of_a_call(hands):
     assert (dialog.record().phrase, dialog.record().flags) == (b"Back", flags | at.BYES_OPEN)
 
 
-def test_numbers_and_lifetimes_may_be_large(hands):
+def test_large_cseq_and_lifetime_are_stored(hands):
     first = 0x7FFE_FFFF
     dialog = hands.one.create(invite(cseq=first), b"s:1", 0, 86_400)
     dialog.provisional(response(180, b"c", cseq=first), b"s:2", b"d")
@@ -184,7 +184,7 @@ def test_numbers_and_lifetimes_may_be_large(hands):
     assert found.record().callees[1].caller_cseq == first + 2
 
 
-def test_of_long_names_a_record_keeps_what_other_nodes_take(hands):
+def test_long_uris_and_routes_are_limited_to_what_peers_accept(hands):
     contact = b"sip:%b@h" % (b"x" * 506)
     long = invite(contact=b"<%b>" % contact).data.replace(b"@example.com>", b"@%b>" % (b"h" * 600))
     long = long.replace(b"From:", b"Record-Route: <sip:%b;lr>\r\nFrom:" % (b"p" * 2_040))
@@ -193,13 +193,13 @@ def test_of_long_names_a_record_keeps_what_other_nodes_take(hands):
     assert (len(record.from_uri), len(record.to_uri), record.caller.contact) == (512, 512, contact)
 
 
-def test_flags_are_opensips_letters():
+def test_flag_letters_match_opensips():
     assert flag_bits("PpP") == at.PING_CALLER | at.PING_CALLEE
     with pytest.raises(ValueError, match="not x"):
         flag_bits("Px")
 
 
-def test_who_watches_hears_of_each_new_state_once(hands):
+def test_watcher_is_notified_once_per_state_change(hands):
     heard = []
     hands.one.store.watcher = lambda key, before, now: heard.append((before, now[at.AT_STATE]))
     assert hands.confirmed().set_variable(b"account", b"17")
@@ -209,8 +209,8 @@ def test_who_watches_hears_of_each_new_state_once(hands):
     assert found.record().due == found.record().timeout_at, "nothing else is due any more"
 
 
-def test_of_two_calls_under_one_name_the_second_is_the_younger_one(hands):
-    """Within a millisecond, too: other nodes go by that."""
+def test_second_call_with_same_key_has_later_creation_time(hands):
+    """This holds even within one millisecond, because other nodes order calls by that time."""
     first = hands.create()
     assert first.end(DialogEvent.TERMINATE, EndReason.MI_TERMINATION, 0)
     second = hands.one.create(invite(cseq=2, branch=b"z9hG4bKnew"), b"s:1")
@@ -218,7 +218,7 @@ def test_of_two_calls_under_one_name_the_second_is_the_younger_one(hands):
     assert hands.table.read(first.key + b"\0" + first.did) == first.payload
 
 
-def test_a_call_that_a_dead_worker_has_put_aside_already_gives_way(hands):
+def test_new_call_replaces_one_already_set_aside_by_crashed_worker(hands):
     first = hands.create()
     assert first.failed(407)
     assert hands.one.store.write(first.key + b"\0" + first.did, 0, first.payload)
@@ -226,7 +226,7 @@ def test_a_call_that_a_dead_worker_has_put_aside_already_gives_way(hands):
 
 
 @pytest.mark.parametrize(("flags", "count"), [(at.SEALED, 2), (at.SEALED | at.WRITTEN, 1)])
-def test_a_call_is_kept_beside_the_next_one_until_its_record_is_written(hands, flags, count):
+def test_ended_call_is_kept_beside_its_successor_until_cdr_is_written(hands, flags, count):
     assert hands.create().end(DialogEvent.TERMINATE, EndReason.MI_TERMINATION, 0, flags)
     assert hands.one.create(invite(cseq=2, branch=b"z9hG4bKnew"), b"s:1") is not None
     assert hands.table.count == count
@@ -235,7 +235,7 @@ def test_a_call_is_kept_beside_the_next_one_until_its_record_is_written(hands, f
 @pytest.mark.parametrize(
     ("seconds", "by", "due"), [(90, b"", 60), (600, b"", 568), (600, b"INVITE", 300)]
 )
-def test_a_session_is_refreshed_by_half_its_time_and_given_up_before_its_end(seconds, by, due):
+def test_session_timer_refreshes_at_half_interval_and_ends_before_expiry(seconds, by, due):
     assert SessionTimer(seconds, 1_000, by).due == 1_000 + due
 
 
@@ -258,7 +258,7 @@ CHANGES: list[Callable[[Dialog], object]] = [
 
 
 @pytest.mark.parametrize("change", CHANGES)
-def test_a_change_is_made_to_the_newest_record(hands, change):
+def test_change_is_applied_to_latest_record(hands, change):
     hands.create().provisional(response(180), b"s:2", b"192.0.2.2:5060")
     call = hands.one.find(within(b"INFO", 2))
     assert call.join(b"all", b"", 0)
@@ -271,19 +271,19 @@ def test_a_change_is_made_to_the_newest_record(hands, change):
     assert newest.record().version > elsewhere.record().version
 
 
-def test_exactly_one_ends_it(hands):
+def test_only_one_process_ends_a_dialog(hands):
     dialog = hands.confirmed()
     elsewhere = hands.other.open(dialog.key)
     assert elsewhere.end(DialogEvent.TERMINATE, EndReason.MI_TERMINATION, 0)
     assert not dialog.end(DialogEvent.TIMEOUT, EndReason.LIFETIME_TIMEOUT, 0)
-    dialog.answered(response(200), b"s:2", b"192.0.2.2:5060")  # repeated
+    dialog.answered(response(200), b"s:2", b"192.0.2.2:5060")  # retransmission
     found = hands.one.find(within(b"BYE", 2))
     assert not found.hung_up(2, 200)
     assert (found.record().end_words, found.record().end_code) == ("MI Termination", 200)
     assert hands.count("dialog:failed_dialogs") == 0
 
 
-def test_after_which_answers_to_a_bye_there_is_no_call(hands):
+def test_which_bye_responses_end_the_dialog(hands):
     """RFC 5057 §5.1."""
     ends, call = set(), 1
     hands.confirmed(call)
@@ -296,8 +296,9 @@ def test_after_which_answers_to_a_bye_there_is_no_call(hands):
     assert ends == {200, 299} | gone
 
 
-@pytest.mark.parametrize(("came", "ended"), [(1_000, 1_000), (-500, 0)])  # while it rang
-def test_a_call_ends_when_its_bye_is_answered_and_ended_when_it_came(hands, came, ended):
+# -500: the BYE arrived during ringing
+@pytest.mark.parametrize(("came", "ended"), [(1_000, 1_000), (-500, 0)])
+def test_call_ends_on_bye_response_with_bye_arrival_as_end_time(hands, came, ended):
     hands.confirmed()
     found = hands.one.find(within(b"BYE", 2))
     found.asked_ms = WALL_MS + came
@@ -312,9 +313,7 @@ def test_a_call_ends_when_its_bye_is_answered_and_ended_when_it_came(hands, came
 
 
 @pytest.mark.parametrize("replicated", [True, False])
-def test_an_answer_behind_the_bye_ends_the_call_where_others_may_have_heard_it(
-    tmp_path, replicated
-):
+def test_2xx_after_bye_ends_call_only_if_replicated(tmp_path, replicated):
     hands = Hands(tmp_path, replicated=replicated)
     dialog = hands.create()
     dialog.provisional(response(180), b"s:2", b"192.0.2.2:5060")
@@ -331,8 +330,11 @@ def test_an_answer_behind_the_bye_ends_the_call_where_others_may_have_heard_it(
 
 
 @pytest.mark.parametrize("hangs_up", [True, False])
-def test_an_ack_shows_that_there_was_an_answer(hands, hangs_up):
-    """By another node; before the BYE, or behind it. That of a refusal shows nothing."""
+def test_ack_for_2xx_implies_call_was_answered(hands, hangs_up):
+    """Another node saw the 2xx. The ACK may precede or follow the BYE.
+
+    An ACK for a failure response implies nothing.
+    """
     dialog = hands.create()
     dialog.provisional(response(180), b"s:2", b"192.0.2.2:5060")
     assert dialog.join(b"all", b"", 0)
@@ -348,7 +350,7 @@ def test_an_ack_shows_that_there_was_an_answer(hands, hangs_up):
 
 
 @pytest.mark.parametrize(("lifetime", "due"), [(3_600, 60), (30, 30)])
-def test_who_is_left_of_two_callees_may_still_lack_his_ack(hands, lifetime, due):
+def test_remaining_fork_keeps_its_ack_timeout(hands, lifetime, due):
     dialog = hands.one.create(invite(), b"s:1", 0, lifetime)
     for tag in (b"b", b"c"):
         dialog.answered(response(200, tag), b"s:2", b"192.0.2.2:5060")
@@ -363,7 +365,7 @@ def test_who_is_left_of_two_callees_may_still_lack_his_ack(hands, lifetime, due)
     assert [leg.ended_ms - WALL_MS for leg in last.record().callees] == [0, 9_000]
 
 
-def test_a_bye_that_is_refused_ends_nothing(hands):
+def test_rejected_bye_does_not_end_dialog(hands):
     hands.confirmed()
     found = hands.one.find(within(b"BYE", 2))
     assert not found.hung_up(2, 503)
@@ -373,8 +375,8 @@ def test_a_bye_that_is_refused_ends_nothing(hands):
 
 
 @pytest.mark.parametrize(("status", "at_ms"), [(200, WALL_MS + 5_000), (503, 0)])
-def test_a_callee_who_hangs_up_has_answered(hands, status, at_ms):
-    """By another node."""
+def test_bye_from_callee_implies_call_was_answered(hands, status, at_ms):
+    """The 2xx went through another node."""
     hands.create().provisional(response(180), b"s:2", b"192.0.2.2:5060")
     hands.one.store.set_time(WALL_MS + 9_000)
     found = hands.one.find(within(b"BYE", 2, b"b", b"a"))
@@ -384,7 +386,7 @@ def test_a_callee_who_hangs_up_has_answered(hands, status, at_ms):
     assert (record.answered_ms, record.ended_ms) == (at_ms, at_ms)
 
 
-def test_what_a_busy_lock_keeps_from_being_written_is_written_later(hands):
+def test_write_blocked_by_busy_lock_is_retried(hands):
     dialog = hands.create()
     store, table = hands.one.store, hands.table
     stripe = table.hash_of(dialog.key) & table.stripe_mask
@@ -438,7 +440,7 @@ def test_what_a_busy_lock_keeps_from_being_written_is_written_later(hands):
 
 
 @pytest.mark.parametrize("replicated", [True, False])
-def test_an_ended_call_stays_while_its_lock_is_busy(tmp_path, replicated):
+def test_ended_call_is_not_removed_while_lock_is_busy(tmp_path, replicated):
     hands = Hands(tmp_path, replicated=replicated)
     call = hands.create()
     assert call.failed(486)
@@ -449,7 +451,7 @@ def test_an_ended_call_stays_while_its_lock_is_busy(tmp_path, replicated):
     assert (is_gone, hands.count("sipherd:lock_timeouts")) == (False, 1)
 
 
-def test_a_bye_that_waits_for_its_record_changes_that_call_alone(tmp_path):
+def test_bye_waiting_for_replicated_record_changes_only_that_call(tmp_path):
     hands = Hands(tmp_path, replicated=True)
     store, call = hands.other.store, hands.one.create(invite(cseq=7), b"s:1")
     waiting = partial(untold_call, store, b"call-1", b"a", b"b", False)
@@ -464,7 +466,7 @@ def test_a_bye_that_waits_for_its_record_changes_that_call_alone(tmp_path):
     assert [hands.other.find(parse(each)) is None for each in answers] == [True, False]
 
 
-def test_a_bye_waits_for_its_record_for_half_a_minute(hands):
+def test_bye_waits_30_seconds_for_replicated_record(hands):
     store = hands.one.store
     assert not untold_call(store, b"call-1", b"a", b"b").hung_up(2, 200)
     for after_ms, waiting in ((29_999, 1), (30_000, 0)):
@@ -473,7 +475,7 @@ def test_a_bye_waits_for_its_record_for_half_a_minute(hands):
         assert len(store.awaiting) == waiting
 
 
-def test_a_callee_who_has_had_to_give_way_does_not_come_back(hands):
+def test_evicted_callee_leg_is_not_recreated(hands):
     call = hands.confirmed()
     found = hands.other.find(within(b"INFO", 2))
     assert call.change(lambda record: not setattr(record.callees[0], "tag", b"c"))
@@ -481,7 +483,7 @@ def test_a_callee_who_has_had_to_give_way_does_not_come_back(hands):
     assert hands.one.open(call.key).payload == call.payload
 
 
-def test_what_is_owed_stops_at_the_first_change_that_has_to_wait_again(hands):
+def test_deferred_changes_stop_at_first_one_deferred_again(hands):
     store, tried = hands.one.store, []
 
     def change(name: str) -> None:
@@ -496,7 +498,7 @@ def test_what_is_owed_stops_at_the_first_change_that_has_to_wait_again(hands):
         assert "".join(tried) == names
 
 
-def test_the_oldest_of_too_many_changes_are_given_up(hands):
+def test_oldest_deferred_changes_are_dropped_when_queue_is_full(hands):
     store = hands.one.store
     for number in range(OWED + 1):
         store.owe(partial(int, number)), store.await_record(partial(int, number))
@@ -505,8 +507,8 @@ def test_the_oldest_of_too_many_changes_are_given_up(hands):
     assert (len(store.owed), len(store.awaiting)) == (0, OWED - TRIED_AT_ONCE)
 
 
-def test_each_sweep_goes_on_where_the_last_one_has_stopped(tmp_path, monkeypatch):
-    """Else who stays would hide all behind him."""
+def test_sweep_resumes_where_previous_sweep_stopped(tmp_path, monkeypatch):
+    """Otherwise long-lived entries would keep the sweep from reaching later ones."""
     for name in ("MEMBERS", "GROUPS", "GRAVES"):
         monkeypatch.setattr(f"proxy.dialog.sweep.{name}_AT_A_TIME", 4)
     hands = Hands(tmp_path, replicated=True)
@@ -514,7 +516,7 @@ def test_each_sweep_goes_on_where_the_last_one_has_stopped(tmp_path, monkeypatch
     for number in range(40):
         call = hands.create(number)
         assert call.join(b"caller", b"%d" % number, 0)
-        if number % 2:  # its worker dies before it has left
+        if number % 2:  # its worker crashes before the call leaves the profile
             assert call.change(lambda record: not setattr(record, "state", DialogState.DELETED))
             assert store.clear(call.key)
     hands.members.accept(b"caller\0elsewhere", 2, 1, 4, WALL_MS // 1_000 + 1, WALL_MS // 1_000)
@@ -524,7 +526,7 @@ def test_each_sweep_goes_on_where_the_last_one_has_stopped(tmp_path, monkeypatch
     assert not hands.members.has(b"caller\0elsewhere"), "what another node has said has run out"
 
 
-def test_who_sweeps_takes_breath_between_a_few_calls(hands):
+def test_sweep_yields_between_batches_of_calls(hands):
     class Breathing(Sweep):
         def take_breath(self) -> None:
             left.append(hands.table.count)
@@ -537,7 +539,7 @@ def test_who_sweeps_takes_breath_between_a_few_calls(hands):
     assert (0 < left[0] < 100, left[-1]) == (True, 0)
 
 
-def test_a_full_table_is_no_busy_lock(hands):
+def test_full_table_is_not_counted_as_lock_timeout(hands):
     calls = [hands.one.create(invite(number), b"s:1") for number in range(2_000)]
     assert None in calls
     assert hands.count("sipherd:dialogs_untracked") == calls.count(None)
@@ -549,7 +551,7 @@ def test_a_full_table_is_no_busy_lock(hands):
     assert hands.one.open(ended.key).did == ended.did, "it has yet to be written"
 
 
-def test_a_record_that_is_gone_takes_no_change(hands):
+def test_removed_record_rejects_changes(hands):
     dialog = hands.confirmed()
     hands.one.store.remove(dialog.key, dialog.stamp)
     assert not dialog.set_variable(b"a", b"b")
@@ -559,7 +561,7 @@ def test_a_record_that_is_gone_takes_no_change(hands):
     assert hands.table.count == 0
 
 
-def test_a_call_that_has_taken_the_place_of_another_is_left_alone(hands):
+def test_stale_dialog_handle_does_not_change_replacement_call(hands):
     dialog = hands.create()
     hands.one.store.remove(dialog.key, dialog.stamp)
     other = hands.create()
@@ -568,7 +570,7 @@ def test_a_call_that_has_taken_the_place_of_another_is_left_alone(hands):
 
 
 @pytest.mark.parametrize(("of", "to"), [(b"a", b"b"), (b"b", b"a")])
-def test_both_sides_of_a_call_may_move(hands, of, to):
+def test_target_refresh_updates_both_parties(hands, of, to):
     hands.confirmed()
     found = hands.one.find(within(b"INFO", 2, of, to))
 
@@ -582,7 +584,7 @@ def test_both_sides_of_a_call_may_move(hands, of, to):
     assert places() == {of: (b"sip:own", b""), to: (b"sip:other", b"other:1")}
 
 
-def test_a_dialog_is_found_from_either_end(hands):
+def test_dialog_is_found_from_either_direction(hands):
     hands.confirmed()
     caller = hands.other.find(within(b"INFO", 2))
     callee = hands.other.find(within(b"INFO", 7, b"b", b"a"))
@@ -600,7 +602,7 @@ def test_a_dialog_is_found_from_either_end(hands):
     assert hands.other.find(answer) is None, "there is no other node that could tell of it"
 
 
-def test_an_invite_cannot_take_the_place_of_a_call_that_is_up(hands):
+def test_new_invite_cannot_replace_established_call(hands):
     dialog = hands.confirmed()
     for cseq in (5, 4):
         other = hands.other.create(invite(cseq=cseq), b"s:1")
@@ -616,10 +618,10 @@ def test_an_invite_cannot_take_the_place_of_a_call_that_is_up(hands):
     [
         (b"z9hG4bKx", b"z9hG4bKx", True),
         (b"z9hG4bKx", b"z9hG4bKy", False),
-        (b"1", b"2", True),  # RFC 2543 knows no branches
+        (b"1", b"2", True),  # RFC 2543 has no unique branch parameter
     ],
 )
-def test_the_same_invite_has_the_same_dialog(hands, first, second, is_same):
+def test_retransmitted_invite_maps_to_same_dialog(hands, first, second, is_same):
     dialog = hands.one.create(invite(branch=first), b"s:1")
     again = hands.other.create(invite(branch=second), b"s:1")
     assert (again.did == dialog.did) == is_same
@@ -627,8 +629,8 @@ def test_the_same_invite_has_the_same_dialog(hands, first, second, is_same):
 
 
 @pytest.mark.parametrize(("flags", "is_same"), [(0, True), (at.SEALED, False)])
-def test_an_invite_that_failed_begins_anew_under_its_did(hands, flags, is_same):
-    """Unless its record is being written."""
+def test_retransmission_of_failed_invite_restarts_under_same_dialog_id(hands, flags, is_same):
+    """A new ID is used if the CDR is already being written."""
     dialog = hands.create()
     assert dialog.end(DialogEvent.FAILURE, EndReason.FAILED, 408, flags)
     hands.other.store.set_time(WALL_MS + 5_000)
@@ -637,10 +639,10 @@ def test_an_invite_that_failed_begins_anew_under_its_did(hands, flags, is_same):
     assert (again.record().created_ms == dialog.record().created_ms) == is_same
 
 
-def test_an_invite_that_comes_after_its_cancel_rings_nowhere(hands):
+def test_invite_arriving_after_its_cancel_is_not_forwarded(hands):
     dialog = hands.create()
     for tracker in (hands.one, hands.other):
-        tracker.store.set_time(WALL_MS + 60_000)  # however long it has rung
+        tracker.store.set_time(WALL_MS + 60_000)  # regardless of how long it rang
     dialog.cancelled = True
     assert dialog.failed(487)
     with pytest.raises(Dispatched):
@@ -648,7 +650,7 @@ def test_an_invite_that_comes_after_its_cancel_rings_nowhere(hands):
 
 
 @pytest.mark.parametrize(("cseq", "flags"), [(2, 0), (1, at.JOINT)])
-def test_neither_the_next_invite_is_late_nor_one_of_our_own(hands, cseq, flags):
+def test_next_cseq_or_locally_generated_invite_is_not_treated_as_late(hands, cseq, flags):
     dialog = hands.create()
     dialog.cancelled = True
     assert dialog.failed(487)
@@ -656,7 +658,7 @@ def test_neither_the_next_invite_is_late_nor_one_of_our_own(hands, cseq, flags):
 
 
 @pytest.mark.parametrize("has_hung_up", [False, True])
-def test_an_invite_that_comes_late_makes_no_call_and_much_later_another(hands, has_hung_up):
+def test_late_invite_creates_no_dialog_until_32_seconds_have_passed(hands, has_hung_up):
     dialog = hands.confirmed()
     found = hands.one.find(within(b"ACK", 1))
     found.acknowledged()
@@ -680,11 +682,12 @@ def test_an_invite_that_comes_late_makes_no_call_and_much_later_another(hands, h
     assert hands.one.find(within(b"INFO", 2), did).did == did
 
 
-def test_an_invite_that_is_worked_on_has_not_lost_its_worker(hands):
+def test_setup_timeout_is_extended_while_invite_is_being_processed(hands):
     dialog, store = hands.create(), hands.one.store
     first = dialog.record()
     assert first.due == WALL_MS // 1_000 + store.rules.setup_seconds
-    for seconds, later in ((30, 0), (59, 0), (60, 60), (99_000, 99_000)):  # not each time
+    # not extended on every call
+    for seconds, later in ((30, 0), (59, 0), (60, 60), (99_000, 99_000)):
         store.set_time(WALL_MS + seconds * 1_000)
         dialog.keep()
         assert dialog.record().due == first.due + later
@@ -698,8 +701,8 @@ def test_an_invite_that_is_worked_on_has_not_lost_its_worker(hands):
 
 
 @pytest.mark.parametrize(("reached", "kept"), [(b"d:8", b"d:8"), (b"", b"192.0.2.7:1")])
-def test_each_answer_says_where_a_callee_is(hands, reached, kept):
-    """What it does not say stays as it was."""
+def test_each_response_updates_callee_address(hands, reached, kept):
+    """Fields that the response does not provide keep their values."""
     dialog = hands.create()
     where = b"s:2", b"192.0.2.2:5060"
     dialog.provisional(response(180), *where, b"sip:here", b"192.0.2.7:1", at.LEG_ELSEWHERE)
@@ -724,16 +727,16 @@ MIXED = b"--x\r\nContent-Type: application/sdp\r\n\r\nv=0\r\n--x--\r\n"
     [
         (b"application/sdp", b"v=0" + b" " * 4_093, 4_096),
         (b"application/sdp", b"v=0" + b" " * 4_094, 0),
-        (b"multipart/mixed;boundary=x", MIXED, 3),  # as carriers send it that pass on ISUP
+        (b"multipart/mixed;boundary=x", MIXED, 3),  # as sent by carriers that encapsulate ISUP
     ],
 )
-def test_what_is_kept_of_a_description(kind, body, kept):
+def test_stored_sdp_is_size_limited_and_extracted_from_multipart(kind, body, kept):
     lines = b"\r\nContent-Type: %b\r\nContent-Length: %d\r\n\r\n" % (kind, len(body))
     message = parse(response(200).data.replace(b"\r\n\r\n", lines) + body)
     assert len(description_kept(message)) == kept
 
 
-def test_who_had_declined_may_ring_again(hands):
+def test_callee_that_declined_can_ring_again(hands):
     dialog = hands.create()
     dialog.provisional(response(180), b"s:2", b"192.0.2.2:5060")
     assert dialog.change(partial(silence, tag=b"b", phone=(b"", b""), now_ms=WALL_MS))
@@ -742,15 +745,15 @@ def test_who_had_declined_may_ring_again(hands):
     assert [leg.state for leg in dialog.record().callees] == [DialogState.EARLY]
 
 
-def test_who_rings_without_a_tag_is_not_known_yet(hands):
-    """As RFC 2543 allows."""
+def test_provisional_response_without_to_tag_creates_no_leg(hands):
+    """RFC 2543 allows a provisional response without a To tag."""
     dialog = hands.create()
     ringing = parse(response(180).data.replace(b";tag=b\r\n", b"\r\n"))
     dialog.provisional(ringing, b"s:2", b"192.0.2.2:5060")
     assert (dialog.state, dialog.record().callees) == (DialogState.EARLY, [])
 
 
-def test_an_answer_that_has_crossed_a_cancel_is_noted(hands):
+def test_race_between_2xx_and_cancel_is_flagged(hands):
     dialog = hands.create()
     dialog.cancelled = True
     dialog.answered(response(200), b"s:2", b"192.0.2.2:5060")
@@ -765,7 +768,7 @@ def test_an_answer_that_has_crossed_a_cancel_is_noted(hands):
     assert (record.flags, record.end_reason) == (at.CANCELLED, EndReason.CANCELLED)
 
 
-def test_more_callees_than_are_told_apart(hands):
+def test_2xx_is_tracked_when_early_legs_exceed_limit(hands):
     dialog = hands.create()
     for number in range(19):
         dialog.provisional(response(180, b"b%d" % number), b"s:2", b"192.0.2.2:5060", b"sip:rings")
@@ -781,15 +784,15 @@ def test_more_callees_than_are_told_apart(hands):
     assert found.hung_up(2, 200)
 
 
-def test_more_answers_than_are_told_apart(hands):
+def test_2xx_responses_beyond_leg_limit_are_not_tracked(hands):
     dialog = hands.create()
     dialog.provisional(response(180, b"rings"), b"s:2", b"192.0.2.2:5060")
-    for number in (*range(1, 16), 0, 17, 18):  # who only rings has to give way
+    for number in (*range(1, 16), 0, 17, 18):  # a leg that is only ringing is evicted
         dialog.answered(response(200, b"b%d" % number), b"s:2", b"192.0.2.2:5060")
     assert [leg.tag for leg in dialog.record().callees] == [b"b%d" % n for n in range(16)]
 
 
-def test_route_sets_are_those_beyond_us(hands):
+def test_callee_route_set_contains_only_downstream_hops(hands):
     dialog = hands.create()
     ours = b"<sip:192.0.2.100;lr;did=%b;k=0>" % dialog.did
     routes = b"Record-Route: <sip:p2;lr>, <sip:p1;lr>\r\nRecord-Route: %b\r\n" % ours
@@ -804,7 +807,7 @@ def test_route_sets_are_those_beyond_us(hands):
 
 
 @pytest.mark.parametrize("text", [b";did=%(other)b", b";not=%(did)b"])
-def test_the_route_of_a_server_like_us_is_not_ours(hands, text):
+def test_record_route_of_another_sipherd_is_not_mistaken_for_own(hands, text):
     dialog = hands.create()
     text %= {b"did": dialog.did, b"other": b"x" * len(dialog.did)}
     theirs, ours = (b"<sip:p;lr%b;k=0123456789abcdef>" % t for t in (text, b";did=" + dialog.did))
@@ -813,7 +816,7 @@ def test_the_route_of_a_server_like_us_is_not_ours(hands, text):
 
 
 @pytest.mark.parametrize("contact", [b"*", b"<nonsense", b"<sip:>", b"<sip:%b@h>" % (b"x" * 600)])
-def test_a_contact_that_cannot_be_used_is_not_kept(hands, contact):
+def test_unusable_contact_is_not_stored(hands, contact):
     made = hands.one.create(invite(contact=contact), b"s:1")
     assert made.record().caller.contact == b""
 
@@ -838,7 +841,7 @@ ROUTES = [b"<sip:p1;lr>", b"<sip:p2;lr>"]
         (TARGET, [], Validity.BAD_ROUTES),
     ],
 )
-def test_a_request_goes_where_the_dialog_leads(hands, target, routes, found):
+def test_validate_checks_remote_target_and_route_set(hands, target, routes, found):
     dialog = hands.create()
     assert validate(dialog, within(b"INFO", 2), TARGET, []) == Validity.NO_DIALOG
     ours = b"Record-Route: <sip:p2;lr>, <sip:p1;lr>, <sip:192.0.2.100;lr;did=%b;k=0>\r\n"
@@ -856,10 +859,10 @@ def test_a_request_goes_where_the_dialog_leads(hands, target, routes, found):
         (b"INFO", 4, (b"a", b"b"), Validity.BAD_CSEQ),
         (b"INFO", 1, (b"b", b"a"), Validity.VALID),
         (b"INFO", 0, (b"b", b"a"), Validity.BAD_CSEQ),
-        (b"ACK", 1, (b"a", b"b"), Validity.VALID),  # that of the INVITE, which comes late
+        (b"ACK", 1, (b"a", b"b"), Validity.VALID),  # late ACK for the initial INVITE
     ],
 )
-def test_numbers_rise_but_for_an_ack(hands, method, number, tags, found):
+def test_validate_requires_increasing_cseq_except_for_ack(hands, method, number, tags, found):
     hands.confirmed()
     earlier = within(b"INFO", 5)
     hands.one.find(earlier).requested(earlier)
@@ -868,14 +871,14 @@ def test_numbers_rise_but_for_an_ack(hands, method, number, tags, found):
     assert validate(hands.one.find(request), request, target, []) == found
 
 
-def test_a_side_that_has_named_no_target_may_be_asked_anywhere(hands):
+def test_validate_accepts_any_target_if_party_sent_no_contact(hands):
     dialog = hands.one.create(invite(contact=b"*"), b"s:1")
     dialog.answered(response(200), b"s:2", b"192.0.2.2:5060")
     request = within(b"INFO", 1, b"b", b"a")
     assert validate(hands.one.find(request), request, TARGET, []) == Validity.VALID
 
 
-def test_variables_are_bounded(hands):
+def test_dialog_variables_are_size_limited(hands):
     dialog = hands.create()
     assert not dialog.set_variable(b"a", b"x" * 4_096)
     assert dialog.set_variable(b"a", b"x" * 4_095)
@@ -887,7 +890,7 @@ def test_variables_are_bounded(hands):
     assert dialog.set_variable(b"b", b"x" * 100)
 
 
-def test_many_small_variables_make_no_record_that_peers_refuse(hands):
+def test_many_small_variables_keep_record_acceptable_to_peers(hands):
     dialog = hands.create()
     assert all(dialog.set_variable(b"%03d" % number, b"") for number in range(255))
     assert dialog.set_variable(b"000", b"x" * (4_096 - 255 * 3))
@@ -896,7 +899,7 @@ def test_many_small_variables_make_no_record_that_peers_refuse(hands):
     assert is_plausible_record(dialog.payload)
 
 
-def test_a_name_that_is_too_long_stays_as_it_came(hands):
+def test_oversized_rewritten_uri_is_not_stored(hands):
     dialog, longest = hands.create(), b"x" * 512
     dialog.sent_as(b"sip:c@h", longest, longest + b"x")
     record = dialog.record()
@@ -904,7 +907,7 @@ def test_a_name_that_is_too_long_stays_as_it_came(hands):
     assert names == (b"sip:c@h", longest, b"")
 
 
-def test_profiles_are_entered_and_left(hands):
+def test_dialogs_join_and_leave_profiles(hands):
     dialogs = [hands.confirmed(number) for number in range(5)]
     profiles = hands.one.store.profiles
     assert [one.join(b"caller", b"alice", 3) for one in dialogs] == [True] * 3 + [False] * 2
@@ -930,10 +933,8 @@ def test_profiles_are_entered_and_left(hands):
 
 
 @pytest.mark.parametrize(("value", "is_in"), [(b"7", True), (b"one more", False)])
-def test_a_call_that_two_put_into_profiles_at_once_is_in_each_once_and_in_eight(
-    hands, value, is_in
-):
-    """A policy and a command; other nodes refuse a record with more."""
+def test_concurrent_profile_joins_cause_no_duplicates_and_stop_at_eight(hands, value, is_in):
+    """A policy and a control command race. Peers reject a record with more profiles."""
     dialog, mine = hands.create(), [(b"caller", b"%d" % number) for number in range(8)]
     elsewhere = hands.other.open(dialog.key)
     assert all(elsewhere.join(*each, 0) for each in mine)
@@ -941,7 +942,7 @@ def test_a_call_that_two_put_into_profiles_at_once_is_in_each_once_and_in_eight(
     assert (dialog.profiles(), hands.one.store.profiles.size(b"caller", None, 0)) == (mine, 8)
 
 
-def test_what_is_no_profile(hands):
+def test_invalid_profile_name_or_value_is_rejected(hands):
     dialog = hands.create()
     for name, value, why in (
         (b"unknown", b"", "declares no profile unknown"),
@@ -958,7 +959,7 @@ def test_what_is_no_profile(hands):
     assert not dialog.join(b"caller", b"one more", 0)
 
 
-def test_a_profile_without_room_is_counted_apart_from_one_that_is_full(hands):
+def test_full_profile_table_is_counted_separately_from_profile_limit(hands):
     dialog = hands.create()
     assert dialog.join(b"caller", b"alice", 1)
     other = hands.create(2)
@@ -971,7 +972,7 @@ def test_a_profile_without_room_is_counted_apart_from_one_that_is_full(hands):
     assert [hands.count(name) for name in counted] == [1, 1]
 
 
-def test_a_profile_that_is_locked_lets_nobody_in_and_is_left_by_the_sweep(hands):
+def test_locked_profile_rejects_joins_and_is_cleaned_up_by_sweep(hands):
     first, second, members = hands.confirmed(), hands.confirmed(2), hands.members
     sweep, store = Sweep(hands.other), hands.other.store
     assert first.join(b"all", b"", 0)
@@ -990,7 +991,7 @@ def test_a_profile_that_is_locked_lets_nobody_in_and_is_left_by_the_sweep(hands)
     assert members.size(b"all\0", 0) == 0
 
 
-def test_a_dialog_that_comes_back_joins_again(hands):
+def test_dialog_revived_by_late_2xx_rejoins_its_profiles(hands):
     dialog = hands.create()
     dialog.provisional(response(180), b"s:2", b"192.0.2.2:5060")
     assert dialog.join(b"caller", b"alice", 0)
@@ -1007,14 +1008,14 @@ def test_a_dialog_that_comes_back_joins_again(hands):
     assert hands.members.size(b"caller\0alice", 0) == 1
 
 
-def test_a_call_whose_record_is_being_written_does_not_come_back(hands):
+def test_late_2xx_does_not_revive_call_whose_cdr_is_being_written(hands):
     dialog = hands.create()
     assert dialog.end(DialogEvent.FAILURE, EndReason.FAILED, 408, at.SEALED)
     dialog.answered(response(200), b"s:2", b"192.0.2.2:5060")
     assert dialog.state == DialogState.DELETED
 
 
-def test_a_lifetime_that_is_over_is_counted(hands):
+def test_expired_dialog_lifetime_is_counted(hands):
     dialog, store = hands.confirmed(), hands.other.store
     assert dialog.record().due == WALL_MS // 1_000 + 60
     store.set_time(WALL_MS + store.rules.default_timeout * 1_000)
@@ -1027,7 +1028,7 @@ def test_a_lifetime_that_is_over_is_counted(hands):
 
 
 @pytest.mark.parametrize("plan", [b"", Plan(b"calling").encode()])
-def test_a_call_of_our_own_that_rings_too_long_is_left_to_its_plan_if_it_has_one(hands, plan):
+def test_sweep_leaves_timed_out_local_call_to_its_transfer_plan_if_any(hands, plan):
     call = hands.one.create(invite(), b"s:1", at.JOINT)
     assert call.change(lambda record: not setattr(record, "plan", plan))
     hands.other.store.set_time(WALL_MS + 400_000)
@@ -1035,16 +1036,16 @@ def test_a_call_of_our_own_that_rings_too_long_is_left_to_its_plan_if_it_has_one
     assert hands.one.open(call.key).is_live == bool(plan)
 
 
-def test_members_without_a_dialog_are_swept_out(hands):
+def test_sweep_removes_profile_members_without_dialog(hands):
     kept, lost = hands.create(1), hands.create(2)
     for dialog in (kept, lost):
         assert dialog.join(b"all", b"", 0)
-    hands.one.store.remove(lost.key, lost.stamp)  # its worker died before it could leave
+    hands.one.store.remove(lost.key, lost.stamp)  # its worker crashed before leaving the profile
     ended = hands.create(3)
     assert ended.failed(486)
     hash32 = hands.table.hash_of(ended.key)
     assert hands.members.join(b"all\0", did_of(ended.payload), hash32, 0, WALL_MS // 1_000)
-    assert hands.one.create(invite(3, cseq=2, branch=b"z9hG4bKnew"), b"s:1")  # he tries again
+    assert hands.one.create(invite(3, cseq=2, branch=b"z9hG4bKnew"), b"s:1")  # the caller retries
     over = hands.create(4)
     assert over.failed(486)
     place = did_of(over.payload), hands.table.hash_of(over.key)
@@ -1057,20 +1058,20 @@ def test_members_without_a_dialog_are_swept_out(hands):
     assert hands.count("sipherd:profile_members_swept") == 3
 
 
-def test_a_member_stays_whose_call_shares_its_bucket_with_others(hands):
+def test_sweep_keeps_member_whose_dialog_shares_a_hash_bucket(hands):
     assert all(hands.create(number).join(b"all", b"", 0) for number in range(90))
     hands.other.store.set_time(WALL_MS + 6_000)
     assert Sweep(hands.other).sweep_profiles() == 0
 
 
-def test_the_sweep_frees_the_place_that_a_worker_has_died_over_as_a_call_joined(hands):
+def test_sweep_frees_member_slot_of_worker_that_crashed_during_join(hands):
     arena, first = hands.members.arena, hands.members.members_at
     arena.put_u32(first, 1 << 31 | 1)  # claimed for the first group
     assert Sweep(hands.other).sweep_profiles() == 0
     assert arena.u32(first) == 0
 
 
-def test_a_record_that_makes_no_sense_goes(hands):
+def test_corrupt_record_is_removed(hands):
     hands.table.commit(b"x\0y", 0, b"nonsense", 1, 0)
     assert hands.one.open(b"x\0y") is None
     hands.table.commit(b"x\0z", 0, bytes([DialogState.DELETED]) * 9, 1, 0)
@@ -1082,7 +1083,7 @@ def test_a_record_that_makes_no_sense_goes(hands):
     assert hands.table.count == 1
 
 
-def test_an_ended_dialog_goes_when_nothing_is_left_to_do(hands):
+def test_ended_dialog_is_removed_once_no_work_is_pending(hands):
     store = hands.other.store
     live, ended, asked = hands.create(1), hands.create(2), hands.confirmed(3)
     ended.failed(486)
@@ -1094,7 +1095,7 @@ def test_an_ended_dialog_goes_when_nothing_is_left_to_do(hands):
     assert gone == [False, True, False]
 
 
-def test_what_stays_of_a_call_is_newer_than_what_a_leading_clock_has_written(tmp_path):
+def test_tombstone_version_exceeds_version_written_by_fast_clock(tmp_path):
     hands = Hands(tmp_path, replicated=True)
     dialog, table = hands.create(), hands.table
     assert dialog.failed(486)
@@ -1109,8 +1110,8 @@ def test_what_stays_of_a_call_is_newer_than_what_a_leading_clock_has_written(tmp
     assert anew.record().version > left.record().version
 
 
-def test_the_contact_of_the_answer_counts(hands):
-    """If it makes sense."""
+def test_contact_of_2xx_replaces_early_contact(hands):
+    """A malformed Contact is ignored."""
     found = []
     for number, contact in enumerate((b"<sip:b@192.0.2.2>", b"<sip:b@192.0.2.22>", b"<sip:odd")):
         dialog = hands.create(number)
@@ -1136,12 +1137,12 @@ def test_the_contact_of_the_answer_counts(hands):
         (b"", False),
     ],
 )
-def test_a_target_is_known_again(line, is_it):
+def test_unchanged_remote_target_is_recognised(line, is_it):
     data = response(200).data.replace(b"Contact: <sip:b@192.0.2.2>\r\n", line)
     assert names_target(parse(data), b"sip:b@192.0.2.2") == is_it
 
 
-def test_gauges_follow_the_states(hands):
+def test_gauges_track_dialog_states(hands):
     dialogs = [hands.create(number) for number in range(20)]
     assert hands.table.gauges() == (0, 0)
     for number, dialog in enumerate(dialogs):
@@ -1156,11 +1157,11 @@ def test_gauges_follow_the_states(hands):
     assert hands.count("dialog:failed_dialogs") == 5
 
 
-# -- The table of a dialog's states is complete and says what OpenSIPS does -----------------------
+# -- The dialog state table is complete and matches OpenSIPS --------------------------------------
 
 
 @pytest.mark.parametrize("state", DialogState)
-def test_each_pair_is_listed(state):
+def test_state_table_lists_every_state_and_event(state):
     assert set(TABLE[state]) == set(DialogEvent)
     for event, to in TABLE[state].items():
         assert flatten()[state * EVENTS + event] == (to or 0)
@@ -1182,16 +1183,16 @@ def test_each_pair_is_listed(state):
         (DialogEvent.TERMINATE, {1: 5, 2: 5, 3: 5, 4: 5}),
     ],
 )
-def test_what_an_event_does(event, states):
+def test_state_transitions_per_event(event, states):
     assert {int(s): int(to) for s in DialogState if (to := TABLE[s][event]) is not None} == states
 
 
-def test_each_reason_has_its_words():
+def test_every_end_reason_has_a_text():
     assert set(END_WORDS) == set(EndReason)
     assert END_WORDS[EndReason.DOWNSTREAM_BYE] == "Downstream BYE"
 
 
-# -- What is due in a dialog, and when somebody has to look at it ---------------------------------
+# -- Dialog timers: which action is due, and when -------------------------------------------------
 
 
 T0 = 1_700_000_000
@@ -1205,30 +1206,33 @@ def talking(flags: int = 0, lifetime: int = 3_600) -> DialogRecord:
     return record
 
 
-def test_each_callee_has_its_time_for_an_ack():
-    """Also if the call was up with one who has gone."""
+def test_each_callee_has_its_own_ack_timeout():
+    """This also applies if the call was confirmed with a callee that has since hung up."""
     record, waits = talking(), DialogState.CONFIRMED_NA
     record.callees = [Leg(b"%d" % s, state=waits, answered_ms=(T0 + s) * 1_000) for s in (0, 20)]
     assert end_due(record, T0 + 79, EVERY) == EndReason.NONE
     assert end_due(record, T0 + 80, EVERY) == EndReason.SETUP_TIMEOUT
 
 
-def test_one_callee_who_is_there_is_enough():
+def test_one_confirmed_callee_prevents_ack_timeout():
     record = talking()
     states = DialogState.CONFIRMED, DialogState.CONFIRMED_NA
     record.callees = [Leg(b"%d" % s, state=s, answered_ms=T0 * 1_000) for s in states]
     assert end_due(record, T0 + 60, EVERY) == EndReason.NONE
 
 
-def test_nobody_is_asked_at_an_end_that_is_open():
-    """Who has transferred a call has left it."""
+def test_bridged_end_of_dialog_is_not_pinged():
+    """The transferor has left the call."""
     record = talking(at.PING_CALLER | at.PING_CALLEE)
     record.joined = Joint(is_caller=1).encode()
     assert pings_due(record, T0 + 30, EVERY) == [Ping(False, "OPTIONS")]
 
 
-def test_who_does_not_refresh_his_session_has_gone():
-    """We refresh that of the caller in his place; the callee has to. Who has left need not."""
+def test_missing_session_refresh_ends_call():
+    """The proxy refreshes the caller's session; the callee must refresh its own.
+
+    A party that has left the call need not refresh.
+    """
     record, sides = talking(), (SessionTimer(600, T0, b"UPDATE"), SessionTimer(90, T0))
     record.timers = timers_text(dict(zip((True, False), sides, strict=True)))
     record.due = next_due(record, T0, EVERY)
@@ -1242,8 +1246,8 @@ def test_who_does_not_refresh_his_session_has_gone():
 
 
 @pytest.mark.parametrize("method", ["UPDATE", "INVITE"])
-def test_options_do_not_take_the_place_of_a_refresh(method):
-    """They refresh no session (RFC 4028 §2), and half of most sessions is their turn as well."""
+def test_options_ping_does_not_replace_session_refresh(method):
+    """OPTIONS does not refresh a session (RFC 4028 §2), and both are often due together."""
     record = talking(at.PING_CALLER | at.PING_CALLEE)
     record.timers = timers_text({True: SessionTimer(600, T0, method.encode())})
     record.due = next_due(record, T0 + 270, EVERY)
@@ -1253,15 +1257,15 @@ def test_options_do_not_take_the_place_of_a_refresh(method):
 @pytest.mark.parametrize(
     ("state", "tag", "until", "more", "due"),
     [
-        (DialogState.CONFIRMED_NA, b"t", 20, {}, 2),  # his ACK may have died with a worker
+        (DialogState.CONFIRMED_NA, b"t", 20, {}, 2),  # the ACK may have been lost in a worker crash
         (DialogState.CONFIRMED_NA, b"t", 1, {}, 1),
-        (DialogState.CONFIRMED_NA, b"", 20, {}, 20),  # somebody else plays to him
+        (DialogState.CONFIRMED_NA, b"", 20, {}, 20),  # another server plays the music on hold
         (DialogState.CONFIRMED_NA, b"t", 20, {"joined": Joint(is_caller=1).encode()}, 20),
         (DialogState.CONFIRMED, b"t", 20, {}, 20),
         (DialogState.CONFIRMED, b"t", 1, {"plan": b"x"}, 2),
     ],
 )
-def test_when_somebody_looks_after_who_waits(state, tag, until, more, due):
+def test_next_due_time_of_parked_call(state, tag, until, more, due):
     record = replace(talking(), state=state, **more)
     record.parked = Parked(tag, until=T0 + until).encode() + listed([(b"later", b"x")])
     assert next_due(record, T0, EVERY) == T0 + due
@@ -1270,7 +1274,7 @@ def test_when_somebody_looks_after_who_waits(state, tag, until, more, due):
 
 
 @pytest.mark.parametrize("state", [s for s in DialogState if s != DialogState.CONFIRMED_NA])
-def test_an_answered_call_ends_at_the_end_of_its_lifetime(state):
+def test_answered_call_ends_when_lifetime_expires(state):
     record = talking()
     record.state = state
     assert record.due == T0 + 3_600
@@ -1279,14 +1283,14 @@ def test_an_answered_call_ends_at_the_end_of_its_lifetime(state):
     assert end_due(record, T0 + 3_600, EVERY) == end
 
 
-def test_a_moment_of_0_never_comes():
+def test_due_time_of_zero_means_never():
     record = replace(talking(at.PING_CALLER), timeout_at=0, due=0)
     assert end_due(record, T0 + 30, EVERY) == EndReason.NONE
     assert pings_due(record, T0 + 30, EVERY) == []
     assert next_due(replace(record, flags=0), T0, EVERY) == 0
 
 
-def test_pings_come_at_multiples_of_their_interval():
+def test_pings_are_due_at_multiples_of_their_interval():
     record = talking(at.PING_CALLER | at.PING_CALLEE | at.REINVITE_PING_CALLEE)
     pinged = []
     for now in range(T0, T0 + 400):
@@ -1299,21 +1303,21 @@ def test_pings_come_at_multiples_of_their_interval():
     assert [when for when, ping in pinged if ping.to_caller] == list(range(30, 400, 30))
 
 
-def test_who_was_away_pings_once_and_goes_on_in_step():
+def test_missed_pings_cause_one_ping_and_schedule_is_kept():
     record = talking(at.PING_CALLER)
     assert pings_due(record, T0 + 101, EVERY) == [Ping(True, "OPTIONS")]
     assert next_due(record, T0 + 101, EVERY) == T0 + 120
 
 
 @pytest.mark.parametrize("state", [DialogState.CONFIRMED_NA, DialogState.DELETED])
-def test_only_a_call_that_is_up_is_pinged(state):
+def test_only_confirmed_dialog_is_pinged(state):
     record = talking(at.PING_CALLER)
     assert pings_due(record, record.due, EVERY)
     record.state = state
     assert pings_due(record, record.due, EVERY) == []
 
 
-def test_a_call_is_looked_at_when_its_ack_has_to_have_come():
+def test_unacknowledged_call_is_due_at_ack_timeout():
     record = talking()
     record.state = DialogState.CONFIRMED_NA
     assert next_due(record, T0, EVERY) == T0 + 60
@@ -1323,7 +1327,7 @@ def test_a_call_is_looked_at_when_its_ack_has_to_have_come():
     assert next_due(record, T0, EVERY) == record.timeout_at
 
 
-def test_each_call_goes_by_the_intervals_of_the_settings(tmp_path):
+def test_dialog_timers_use_configured_intervals(tmp_path):
     hands = Hands(tmp_path, intervals=Intervals(options_ping=17, delete_delay=9))
     made = hands.one.create(invite(), b"s:1", at.PING_CALLER)
     made.answered(response(200), b"s:2", b"192.0.2.2:5060")
@@ -1335,13 +1339,13 @@ def test_each_call_goes_by_the_intervals_of_the_settings(tmp_path):
 
 
 @pytest.mark.parametrize("after", [0, 29, 31])
-def test_a_dialog_looked_at_for_something_else_is_not_pinged(after):
+def test_dialog_due_for_another_reason_is_not_pinged(after):
     record = talking(at.PING_CALLER)
     record.due = T0 + after if after > 30 else T0
     assert pings_due(record, T0 + after, EVERY) == []
 
 
-def test_a_race_ends_what_asked_for_it():
+def test_cancel_race_ends_call_only_with_end_on_race_flag():
     record = talking(at.RACE | at.END_ON_RACE)
     assert record.due == T0 + 5
     assert end_due(record, T0 + 4, EVERY) == EndReason.NONE
@@ -1349,7 +1353,7 @@ def test_a_race_ends_what_asked_for_it():
     assert end_due(talking(at.RACE), T0 + 5, EVERY) == EndReason.NONE
 
 
-def test_what_is_wanted_is_due_at_once_in_any_state():
+def test_requested_termination_is_due_immediately_in_any_state():
     record = talking(at.END_WANTED)
     record.end_reason = EndReason.FAILED
     assert record.due == T0
@@ -1358,7 +1362,7 @@ def test_what_is_wanted_is_due_at_once_in_any_state():
         assert end_due(record, T0, EVERY) == EndReason.FAILED
 
 
-def test_an_answer_does_not_change_why_a_call_is_to_end(hands):
+def test_2xx_does_not_change_reason_of_requested_termination(hands):
     dialog = hands.create()
     assert dialog.change(partial(want_end, now=T0))
     dialog.answered(response(200), b"s:2", b"192.0.2.2:5060")
@@ -1367,8 +1371,8 @@ def test_an_answer_does_not_change_why_a_call_is_to_end(hands):
     assert end_due(dialog.record(), T0, EVERY) == EndReason.MI_TERMINATION
 
 
-def test_an_ended_dialog_waits_for_late_messages_and_for_whoever_has_to_hear():
-    """Of a transfer's call that is the next worker to look."""
+def test_ended_dialog_is_kept_for_late_messages_and_pending_work():
+    """For a bridged leg of a transfer, the pending work is the next check by a worker."""
     record = DialogRecord(b"call\0tag", state=DialogState.DELETED, ended_ms=T0 * 1000)
     assert next_due(record, T0, EVERY) == T0 + 7
     assert [may_be_removed(record, T0 + now, EVERY) for now in (6, 7)] == [False, True]
@@ -1380,7 +1384,7 @@ def test_an_ended_dialog_waits_for_late_messages_and_for_whoever_has_to_hear():
         assert [may_be_removed(record, T0 + now, at_once) for now in seconds] == [False, True]
 
 
-def test_a_crowded_table_keeps_calls_that_go_on_and_graves_of_this_second(tmp_path):
+def test_nearly_full_table_keeps_live_calls_and_newest_tombstones(tmp_path):
     hands = Hands(tmp_path, replicated=True)
     sweep, store = Sweep(hands.one), hands.one.store
     calls, crowded = [], []
@@ -1400,14 +1404,14 @@ def test_a_crowded_table_keeps_calls_that_go_on_and_graves_of_this_second(tmp_pa
     assert hands.count("sipherd:dialogs_forgotten") == 1
 
 
-def test_only_the_places_on_gateways_are_divided_between_nodes(hands):
-    """An operator's own profile of a name that is ours as well stays as it is declared."""
+def test_only_gateway_channels_are_divided_between_nodes(hands):
+    """An operator's profile with the same name as a built-in one keeps its declared behaviour."""
     profiles = Profiles(hands.members, ("user",), ("parked",), divided=True)
     keys = [profiles.key(*each) for each in ((b"user", b"a"), (b"parked", b""), (b"gateway", b"a"))]
     assert [profiles.enter(key, bytes(16), 1, 5, 0) for key in keys] == [True, True, False]
 
 
-def test_the_values_of_a_profile_are_not_those_of_one_with_a_longer_name(hands):
+def test_profile_values_exclude_profile_with_longer_name(hands):
     profiles = Profiles(hands.members, ("user", "users"), ())
     for name in (b"user", b"users"):
         assert profiles.enter(profiles.key(name, b"of " + name), bytes(16), 1, 0, 0)

@@ -1,4 +1,4 @@
-"""An ended call as an event: the short way of answered calls writes what the general one does."""
+"""Tests that the fast path and the general path write the same event for an ended call."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ CALL_IDS = st.sampled_from([b"c1@x", b"+C1", b"c" * 119, b"c" * 200, b"@"])
 
 @given(URIS, URIS, SOURCES, CALL_IDS, st.integers(0, 1 << 33))
 @example(b"sip:a@x", b"sip:b@x", b"192.0.2.1:1", b"c", -1)  # ended by a node whose clock is behind
-def test_both_ways_keep_the_same(caller, callee, source, call_id, talked_ms):
+def test_fast_path_and_general_path_store_same_event(caller, callee, source, call_id, talked_ms):
     record = DialogRecord(call_id + b"\0tag", created_ms=1_700_000_000_000, owner=7)
     record.answered_ms = record.created_ms + 5_000
     record.ended_ms = record.answered_ms + talked_ms
@@ -38,14 +38,14 @@ def test_both_ways_keep_the_same(caller, callee, source, call_id, talked_ms):
     assert Event.decode(body) == Event.decode(event.encode())
     assert general.add(event)
     assert keep_answered(short.ring, record.key, encode(record), 7) == body, "after a death: once"
-    record.created_ms += 1  # another call of that name
+    record.created_ms += 1  # another call with the same key
     assert keep_answered(short.ring, record.key, encode(record), 7) != body
     assert general.add(event_of(record)._replace(node=7))
     for name in event.names:
         assert short.find(name, 9) == general.find(name, 9)
 
 
-def test_who_refused_a_call_stands_in_its_event_unless_somebody_has_answered():
+def test_event_names_rejecting_party_unless_call_was_answered():
     record = DialogRecord(b"c\0t", created_ms=1_000, ended_ms=9_000, end_code=480)
     record.from_uri, record.to_uri, record.source = b"sip:a@x", b"sip:b@x", b"192.0.2.1:5060"
     record.refuser, record.phrase, record.hidden_account = b"policy", b"No", b"c@x"
@@ -73,5 +73,5 @@ def test_who_refused_a_call_stands_in_its_event_unless_somebody_has_answered():
         (b"sip:" + b"x" * 300, b"x" * LONGEST),
     ],
 )
-def test_the_address_of_a_uri(uri, address):
+def test_address_is_extracted_from_uri(uri, address):
     assert address_in(uri) == address

@@ -1,4 +1,4 @@
-"""The Contact that the sides of a hidden call see, in each of its four shapes."""
+"""Tests for the four forms of the Contact header that topology hiding generates."""
 
 from __future__ import annotations
 
@@ -38,19 +38,19 @@ CONTACT = b"sip:bob@10.0.0.7:5062"
         (b"n", b";thinfo=kD0x", b"sip:thinfo.kD0x.th.2@192.0.2.100"),
     ],
 )
-def test_a_contact_leads_here_and_says_what_call_it_is(flags, info, uri):
+def test_contact_points_to_proxy_and_identifies_dialog(flags, info, uri):
     assert contact_here(Hidden(flags, ours=OURS), TO_CALLEE, CONTACT, info) == b"<%b>" % uri
-    if b"n" in flags:  # as if it had them where they belong; the user was for show
+    if b"n" in flags:  # restores the real URI parameters; the user part only carried them
         plain = contact_here(Hidden(b"t", ours=OURS), TO_CALLEE, CONTACT, info)
         assert b"<%b>" % with_parameters(uri) == plain
 
 
-def test_who_has_named_no_contact_has_no_user_to_keep():
-    """The other side gets its BYE all the same."""
+def test_missing_contact_yields_no_user_part():
+    """The other party still receives its BYE."""
     assert contact_here(Hidden(b"tub", ours=OURS), TO_CALLEE, b"") == b"<sip:192.0.2.100>"
 
 
-def test_each_side_sees_the_address_of_its_own_network():
+def test_each_party_sees_proxy_address_on_its_own_network():
     hidden = Hidden(b"t", ours=b"<sip:10.0.0.1;lr;did=1.2.3>, <sip:203.0.113.1:50601;lr;did=1.2.3>")
     to_caller, to_callee = (contact_here(hidden, to, CONTACT) for to in (TO_CALLER, TO_CALLEE))
     assert to_caller == b"<sip:10.0.0.1;did=1.2.3;th=1>", "the callee reads it"
@@ -58,11 +58,11 @@ def test_each_side_sees_the_address_of_its_own_network():
 
 
 @pytest.mark.parametrize("uri", [b"sip:bob@h", b"sip:bob.th.2@h", b"sip:h;x=.th.1"])
-def test_other_contacts_stay_as_they_are(uri):
+def test_foreign_contacts_are_unchanged(uri):
     assert with_parameters(uri) == uri
 
 
-def test_the_numbers_of_the_other_side_are_lower_by_what_it_had_used():
+def test_cseq_offset_is_tracked_per_direction():
     hidden = Hidden(b"tb7/3")
     assert (hidden.shift(to_callee=True), hidden.shift(to_callee=False)) == (7, 3)
     assert Hidden(b"tb7").shift(to_callee=False) == 0
@@ -71,8 +71,8 @@ def test_the_numbers_of_the_other_side_are_lower_by_what_it_had_used():
 
 
 @pytest.mark.parametrize(("generated", "used"), [(0, 69), (5, 0)])
-def test_numbers_go_on_from_a_request_of_ours(generated, used):
-    """Else what a callee sends first is shown as 1."""
+def test_cseq_continues_after_locally_generated_request(generated, used):
+    """Otherwise the callee's first request is forwarded with CSeq 1."""
     record = DialogRecord(b"x\0a", callees=[Leg(b"b", caller_generated=generated)])
     record.hidden = listed([(b"", b"tb7 "), (b"b", OURS)])
     payload = with_string(
@@ -82,7 +82,7 @@ def test_numbers_go_on_from_a_request_of_ours(generated, used):
     assert (hidden.shift(to_callee=False), hidden.is_uncounted()) == (used, False)
 
 
-def test_the_last_answer_of_a_callee_says_by_which_route_he_is_reached():
+def test_latest_response_of_callee_determines_its_route():
     record = DialogRecord(b"x\0a", callees=[Leg(b"b")])
     for ours in (b"<sip:early;lr>", OURS):
         hidden = Hidden(b"t", b"pbx", ours)
@@ -92,12 +92,12 @@ def test_the_last_answer_of_a_callee_says_by_which_route_he_is_reached():
     assert not is_between(encode(record)), "the letters of a prefix are no flags"
 
 
-def test_somebody_in_another_call_keeps_the_ways_and_none_of_the_names():
+def test_party_moved_to_another_call_keeps_routes_but_no_identifiers():
     ways = [OURS, b"<sip:caller;lr>", b"<sip:callee;lr>"]
     assert nameless(Hidden(b"tub7", b"th", *ways)).texts() == [b"t", b"", *ways]
 
 
-def test_who_lets_many_tags_ring_leaves_room_in_the_record_for_the_answer():
+def test_many_early_dialogs_leave_space_in_record_for_2xx():
     record = DialogRecord(b"x\0a", callees=[Leg(b"0")])
     record.hidden = listed([(b"0\0", b"/6")])
     for number in range(100):
@@ -108,6 +108,6 @@ def test_who_lets_many_tags_ring_leaves_room_in_the_record_for_the_answer():
     assert len(known) < 40
 
 
-def test_a_user_may_look_like_our_parameters():
+def test_user_part_may_resemble_encoded_parameters():
     uri = b"sip:dr.th.did.x.did.1.2.3.th.2@192.0.2.100"
     assert with_parameters(uri) == b"sip:192.0.2.100;did=1.2.3;th=2"

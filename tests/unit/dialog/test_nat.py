@@ -1,4 +1,4 @@
-"""Where a telephone is that says in Contact where it is inside its own network."""
+"""Tests for finding the public address of a phone whose Contact has a private address."""
 
 from __future__ import annotations
 
@@ -18,27 +18,29 @@ CONNECTED = f"{SEEN};transport=tcp;flow=7"
     [
         (b"sip:a@10.0.0.5", b"", SEEN, SEEN),
         (b"sip:a@10.0.0.5", b"sip:a@10.0.0.9", SEEN, SEEN),
-        (b"sip:a@10.0.0.5", b"", "10.0.0.9:5060", ""),  # there is no NAT between us
+        (b"sip:a@10.0.0.5", b"", "10.0.0.9:5060", ""),  # no NAT between phone and proxy
         (b"sip:a@192.168.1.7", b"", "10.0.0.9:5060", ""),
         (b"sip:a@[fd00::1]", b"", SEEN, SEEN),
         (b"sip:a@[2001:db8::1]", b"", SEEN, ""),
         (b"sip:a@203.0.113.7:1024", b"sip:203.0.113.7:1024", SEEN, ""),
-        (b"sip:a@203.0.113.7", b"sip:203.0.113.7", SEEN, SEEN),  # its NAT has given it another
+        (b"sip:a@203.0.113.7", b"sip:203.0.113.7", SEEN, SEEN),  # the NAT has mapped another port
         (b"sip:a@203.0.113.7:5062", b"sip:203.0.113.7:5062", SEEN, SEEN),
-        (b"sip:a@203.0.113.7:5062", b"sip:203.0.113.7", SEEN, ""),  # for calls it has another port
+        # the phone uses another port for calls
+        (b"sip:a@203.0.113.7:5062", b"sip:203.0.113.7", SEEN, ""),
         (b"sip:a@198.51.100.7", b"", SEEN, ""),
-        (b"sip:a@198.51.100.7:5070", b"sip:198.51.100.7", SEEN, SEEN),  # it was not there before
+        # the phone was not at this address before
+        (b"sip:a@198.51.100.7:5070", b"sip:198.51.100.7", SEEN, SEEN),
         (b"sip:a@198.51.100.8", b"sip:198.51.100.7", SEEN, ""),
         (b"sip:a@pc.example", b"", SEEN, ""),
         (b"sip:a@pc.example", b"sip:pc.example:5062", SEEN, SEEN),
-        (b"SIPS:a@10.0.0.5", b"", SEEN, ""),  # that goes by TLS
+        (b"SIPS:a@10.0.0.5", b"", SEEN, ""),  # sips: requires TLS
         *((to, b"", CONNECTED, CONNECTED) for to in (b"sip:a@x", b"sips:a@10.0.0.5", b"tel:+49")),
         (b"tel:+4930123456", b"", SEEN, ""),
         (b"", b"sip:x", SEEN, ""),
         (b"nonsense", b"sip:198.51.100.7", SEEN, ""),
     ],
 )
-def test_where_a_contact_is_reached(contact, told, seen, reached):
+def test_reachable_address_of_contact(contact, told, seen, reached):
     assert reached_at(contact, told, address(seen)) == reached.encode()
 
 
@@ -54,25 +56,26 @@ def test_where_a_contact_is_reached(contact, told, seen, reached):
         (SEEN, "203.0.113.7:1024;rport", "192.168.1.7", SEEN),
         (SEEN, "198.51.100.1", "198.51.100.1", SEEN),
         (SEEN, "198.51.100.1", "198.51.100.2", ""),
-        (SEEN, "203.0.113.7:1024 10.0.0.1", "10.0.0.1", ""),  # another proxy's, which is no phone
+        # sent by another proxy, not by a phone
+        (SEEN, "203.0.113.7:1024 10.0.0.1", "10.0.0.1", ""),
         (SEEN_V6, "[2001:db8::5]:5060;rport", "[2001:db8::5]", SEEN_V6),
         (SEEN_V6, "[2001:db8::7]:1024;rport", "[2001:db8::5]", ""),
         (CONNECTED, "203.0.113.7:1024", "203.0.113.7:1024", CONNECTED),
     ],
 )
-def test_a_sender_is_known_by_its_via(seen, vias, contact, reached):
+def test_nat_of_sender_is_detected_from_via(seen, vias, contact, reached):
     message = request(vias=tuple(vias.split()), headers=f"Contact: <sip:a@{contact}>")
     found = sender_reached_at(f"sip:a@{contact}".encode(), message, address(seen))
     assert found == caller_reached_at(message, address(seen)) == reached.encode()
 
 
 @pytest.mark.parametrize("headers", ["", "Record-Route: <sip:p;lr>|Contact: <sip:a@192.168.1.7>"])
-def test_a_caller_is_next_to_us_and_says_where(headers):
+def test_caller_nat_detection_needs_contact_and_no_record_route(headers):
     message = request(vias=("192.168.1.7",), headers=headers)
     assert caller_reached_at(message, address(SEEN)) == b""
 
 
-def test_what_is_inside():
+def test_private_address_ranges():
     inside = b"10.0.0.1 127.0.0.1 169.254.1.1 172.16.0.1 172.31.255.255 192.168.0.1 100.64.0.1"
     inside += b" 100.127.0.1 ::1 [fe80::1] febf::1 fd00::1"
     assert [host for host in inside.split() if not is_inside(host)] == []

@@ -1,4 +1,4 @@
-"""The bytes of a dialog's record: what is written is read, and damage is seen."""
+"""Tests for the binary dialog record format: round trips and corruption detection."""
 
 from __future__ import annotations
 
@@ -67,7 +67,7 @@ def full() -> DialogRecord:
     )
 
 
-def test_what_is_encoded_is_decoded():
+def test_record_round_trip():
     record = full()
     payload = encode(record)
     assert is_sound(payload)
@@ -80,15 +80,15 @@ def test_what_is_encoded_is_decoded():
 
 @given(st.integers(0, 2**64 - 1), st.integers(0, 2**32 - 1), st.integers(1, 0xFFFF))
 @example(0xABC, 0xFEDC_BA98, 0xABCD)
-def test_a_did_has_one_text(counter, epoch, node):
-    """A number with the highest bit is OpenSIPS' `dlg_id`."""
+def test_dialog_id_text_is_same_from_payload_and_record(counter, epoch, node):
+    """A counter with the highest bit set is an OpenSIPS `dlg_id`."""
     edges = 0x8000_0010_0000_0010, 0x8000_000F_0000_000F
     for number in (counter & ~(1 << 63), counter | 1 << 63, *edges):
         record = DialogRecord(KEY, node=node, epoch=epoch, counter=number, state=1)
         assert did_text(encode(record)) == record.did.encode()
 
 
-def test_a_new_record_is_the_encoded_one():
+def test_new_payload_equals_encoded_record():
     strings = (b"sip:alice@example.com", b"sip:bob@example.com", b"sip:a@h", b"", b"s:1") + (
         b"",
     ) * 3
@@ -119,8 +119,8 @@ def test_legs_are_added_and_found():
     assert string(payload, layout.TO_URI) == b"to"
 
 
-def test_a_record_may_outgrow_64_kib():
-    """16 callees with descriptions do; so may a CSeq outgrow 16 bits."""
+def test_record_may_exceed_64_kib():
+    """16 callees with SDP exceed 64 KiB. Likewise, a CSeq may exceed 16 bits."""
     record = full()
     record.callees = [Leg(b"t%d" % n, routes=b"r" * 999, sdp=b"s" * 4_096) for n in range(15)]
     payload = with_leg(encode(record), 2, 2**31 - 1, 2**40, b"last", b"c", b"", b"s", b"d", b"")
@@ -144,8 +144,8 @@ def test_a_record_may_outgrow_64_kib():
     assert is_sound(begin(bytes(16), 1, 1, 1, 1, 1, 0, 1, 0, (b"x" * 40_000,) * 2))
 
 
-def test_any_string_is_replaced_by_any_other():
-    """Against the plain way: decode, change, encode."""
+def test_any_string_field_can_be_replaced_in_payload():
+    """The result is compared with decoding, changing and re-encoding the record."""
     draw = random.Random(3)
     for _ in range(300):
         record = full()
@@ -172,12 +172,12 @@ def test_any_string_is_replaced_by_any_other():
 
 @dataclass(slots=True)
 class NextLeg(Leg):
-    """As a version to come may have it."""
+    """A `Leg` with an extra field, as a future version might define it."""
 
     colour: bytes = later(b"colour")
 
 
-def test_a_later_field_is_one_line_and_stays_where_nobody_knows_it():
+def test_extension_field_is_preserved_by_versions_that_do_not_know_it():
     form = Form(NextLeg, layout.LEG_STRINGS)
     texts = form.write(bytearray(layout.LEG), NextLeg(b"bob", colour=b"red"))
     record = full()
@@ -196,7 +196,7 @@ def test_a_later_field_is_one_line_and_stays_where_nobody_knows_it():
         assert not is_plausible_record(with_string(each, layout.LATER, b"no list"))
 
 
-def test_what_0_1_0_buries_has_ended():
+def test_tombstone_written_by_0_1_0_is_read_as_ended():
     record = full()
     record.state, record.unknown = 5, [(b"media", b"v=0")]
     left = buried(encode(record))
@@ -206,7 +206,7 @@ def test_what_0_1_0_buries_has_ended():
     assert string(bytes(left), layout.LATER) == b""
 
 
-def test_damage_is_seen():
+def test_corruption_is_detected():
     payload = encode(full())
     for size in range(len(payload)):
         assert not is_sound(payload[:size])
@@ -225,15 +225,15 @@ def test_damage_is_seen():
         decode(KEY, b"")
 
 
-def test_two_callees_do_not_share_their_strings():
-    """A change of those of one would spoil those of the other."""
+def test_legs_with_overlapping_strings_are_rejected():
+    """Changing one leg's strings would corrupt those of the other leg."""
     payload = bytearray(encode(DialogRecord(KEY, callees=[Leg(b"a", state=2)] * 2)))
     assert is_plausible_record(bytes(payload))
     payload[layout.HEAD + layout.LEG_AT_STRINGS] += 1
     assert not is_plausible_record(bytes(payload))
 
 
-def test_what_a_record_cannot_hold_is_refused():
+def test_oversized_fields_are_rejected():
     payload, long = encode(full()), b"x" * 0x10000
     for field in (layout.FROM_URI, layout.TO_URI):
         grown = with_string(payload, field, long[1:])
@@ -251,7 +251,7 @@ def test_what_a_record_cannot_hold_is_refused():
             encode(record)
 
 
-def test_lists_of_pairs():
+def test_name_value_list_encoding():
     some = [(b"a", b"1"), (b"", b""), (b"b" * 255, b"\0" * 0xFFFF)]
     assert pairs(listed(some)) == some
     assert [value_of(listed(some), name) for name, _ in some] == [value for _, value in some]
@@ -264,7 +264,7 @@ def test_lists_of_pairs():
         listed([(b"x" * 256, b"")])
 
 
-def test_other_nodes_take_a_call_with_the_longest_names():
+def test_peers_accept_record_with_maximum_length_names():
     record = full()
     record.variables = {b"n" * 255: b"v"}
     name, value = b"p" * bounds.PROFILE_NAME_BYTES, b"v" * bounds.PROFILE_VALUE_BYTES
@@ -277,5 +277,5 @@ def test_other_nodes_take_a_call_with_the_longest_names():
         assert is_plausible_record(encode(record)) == is_taken
 
 
-def test_what_counts_for_which_gauge():
+def test_gauge_units_per_dialog_state():
     assert [units_of(state) for state in range(1, 6)] == [0, 1, 1 << 16, 1 << 16, 0]

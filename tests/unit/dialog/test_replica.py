@@ -1,4 +1,4 @@
-"""Of two nodes' records of one call one wins, the same on every node (R11)."""
+"""Tests that all nodes resolve conflicting records of one call identically (R11)."""
 
 from __future__ import annotations
 
@@ -123,7 +123,7 @@ def test_merge_is_idempotent(a, b):
 
 
 @given(BODIES, BODIES)
-def test_other_bytes_have_other_stamps(a, b):
+def test_different_records_have_different_stamps(a, b):
     assert (FORM.stamps(a) == FORM.stamps(b)) == (a == b)
     live, dead = FORM.stamps(a)
     is_over = decode(KEY, a).state == DialogState.DELETED
@@ -136,12 +136,12 @@ def test_other_bytes_have_other_stamps(a, b):
         (body(version=2), body(version=1)),
         (body(owner=2), body(owner=1)),
         (ended(version=2), body(version=1)),
-        # cut off while it rang, and given up there later than it was answered here
+        # a node partitioned during ringing gave up the call after another node saw it answered
         (body(version=1), ended(version=2, answered_ms=0)),
-        # its record is being written: what a node says that knows nothing of it is of no use
+        # the CDR is being written, so updates from a node unaware of that are ignored
         (ended(version=1, flags=at.SEALED), body(version=2)),
         (bytes(buried(ended(version=1))), ended(version=2, flags=at.SEALED)),
-        # the same names again
+        # a new call with the same key
         (body(version=1, created_ms=CREATED + 1), bytes(buried(ended(version=2)))),
         # in the same millisecond, on two nodes
         (body(version=1, node=2, answered_ms=0), body(version=2)),
@@ -149,7 +149,7 @@ def test_other_bytes_have_other_stamps(a, b):
         (body(counter=4), ended(callees=[Leg(b"to", state=5, flags=at.LEG_HAS_BYE)])),
     ],
 )
-def test_who_knows_more_wins(winner, loser):
+def test_merge_prefers_more_advanced_record(winner, loser):
     assert FORM.merge(winner, loser) is winner
     assert FORM.merge(loser, winner) is winner
 
@@ -167,7 +167,7 @@ def gone(flags: int = at.LEG_HAS_BYE, ended_ms: int = HUNG_UP) -> Leg:
 
 
 @pytest.mark.parametrize("flags", [at.LEG_HAS_BYE, 0])
-def test_who_has_heard_of_the_end_need_not_have_the_higher_version(flags):
+def test_call_end_survives_merge_with_higher_version(flags):
     ringing = Leg(b"x", state=DialogState.EARLY)
     live = body(version=9, callees=[ringing, talking()], user_flags=7)
     over = ended(version=2, owner=2, callees=[gone(flags)])
@@ -186,7 +186,7 @@ def test_who_has_heard_of_the_end_need_not_have_the_higher_version(flags):
 
 
 @pytest.mark.parametrize("late", [0, 1])
-def test_a_call_has_ended_with_the_last_of_its_callees(late):
+def test_merged_call_ends_with_its_last_callee(late):
     ends = [HUNG_UP, HUNG_UP]
     ends[late] += 2_000
     live = body(version=9, callees=[talking(), replace(talking(), tag=b"x")])
@@ -228,7 +228,7 @@ CALLS = st.builds(
 )
 
 
-def test_two_nodes_may_have_taken_one_invite(tmp_path):
+def test_same_invite_on_two_anycast_nodes_gets_same_dialog_id(tmp_path):
     nodes = TwoNodes(tmp_path)
     nodes.table.set_hash_size(4_096)
     dialogs = []
@@ -236,7 +236,7 @@ def test_two_nodes_may_have_taken_one_invite(tmp_path):
         tracker.store.rules = DialogRules(node=tracker.store.rules.node, anycast=True)
         made = tracker.create(invite(), b"s:1")
         dialogs.append((made.did, made.payload))
-        nodes.table.commit(made.key, made.stamp, None, 0, 0)  # the other one has not heard of it
+        nodes.table.commit(made.key, made.stamp, None, 0, 0)  # not yet replicated to the other node
     (did, first), (same, later) = dialogs
     assert did == same
     assert first != later
@@ -247,7 +247,7 @@ def test_two_nodes_may_have_taken_one_invite(tmp_path):
 
 
 @given(st.lists(CALLS, min_size=3, max_size=3))
-def test_nodes_that_hear_each_other_agree(calls):
+def test_nodes_converge_after_exchanging_records(calls):
     nodes = list(calls)
     for _ in range(3):
         for here, there in ((0, 1), (1, 2), (2, 0), (1, 0), (2, 1), (0, 2)):
@@ -257,7 +257,7 @@ def test_nodes_that_hear_each_other_agree(calls):
     assert FORM.merge(nodes[0], bytes(bytearray(nodes[0]))) is nodes[0]
 
 
-def test_an_ack_is_not_forgotten():
+def test_ack_survives_merge():
     second = replace(talking(DialogState.CONFIRMED_NA), tag=b"x")
     waits = body(version=9, state=3, callees=[talking(DialogState.CONFIRMED_NA), second])
     both = FORM.merge(waits, body(version=2, callees=[talking()]))
@@ -266,8 +266,8 @@ def test_an_ack_is_not_forgotten():
 
 
 @pytest.mark.parametrize("known", [[Leg(b"to", state=DialogState.EARLY)], []])
-def test_a_bye_that_overtakes_the_answer_is_not_forgotten(known):
-    """The node that hears of the answer last has the higher version, by a clock that leads."""
+def test_bye_that_overtakes_2xx_survives_merge(known):
+    """The node that sees the 2xx last has the higher version because its clock is ahead."""
     over = {"ended_ms": HUNG_UP, "end_reason": EndReason.DOWNSTREAM_BYE}
     hung_up = Leg(b"to", state=DialogState.EARLY, flags=at.LEG_HAS_BYE, caller_cseq=7, **over)
     ringing = {"state": DialogState.EARLY, "answered_ms": 0}
@@ -286,7 +286,7 @@ def test_a_bye_that_overtakes_the_answer_is_not_forgotten(known):
 
 
 @pytest.mark.parametrize("others", [15, 16])
-def test_a_callee_of_whom_only_the_loser_knows_is_taken_over_while_there_is_room(others):
+def test_leg_known_only_to_losing_record_is_merged_up_to_leg_limit(others):
     ways = b"sip:b@h", b"<sip:p;lr>", OURS
     leg = Leg(b"to", *ways, DialogState.EARLY, at.LEG_HAS_BYE, destination=b"d:1", reached=b"r:1")
     ringing = [Leg(b"%d" % number, state=DialogState.EARLY) for number in range(others)]
@@ -295,13 +295,13 @@ def test_a_callee_of_whom_only_the_loser_knows_is_taken_over_while_there_is_room
     assert decode(KEY, both).callees == [*ringing, leg][:16]
 
 
-def test_who_has_hung_up_stays_so_whenever_another_node_has_heard_him_answer():
+def test_bye_wins_regardless_of_answer_time_on_other_node():
     live = body(version=9, callees=[replace(talking(), answered_ms=ANSWERED + 1)])
     both = FORM.merge(live, ended(version=2, callees=[gone()]))
     assert decode(KEY, both).state == DialogState.DELETED
 
 
-def test_an_answer_after_the_end_holds():
+def test_2xx_after_end_of_call_survives_merge():
     back = replace(talking(), answered_ms=HUNG_UP + 1)
     live = body(version=9, callees=[back])
     assert FORM.merge(live, ended(version=2, callees=[gone(0)])) is live
@@ -310,11 +310,11 @@ def test_an_answer_after_the_end_holds():
     assert FORM.merge(live, ended(version=2, callees=[gone()])) is live
 
 
-def test_the_version_is_told():
+def test_codec_reports_record_version():
     assert FORM.newest(body(version=2**64 - 1)) == 2**64 - 1
 
 
-def test_what_is_buried_says_only_that_it_has_ended():
+def test_tombstone_keeps_only_identity_and_end_of_call():
     full = ended(flags=at.RACE, branch=77)
     grave = bytes(buried(full))
     assert len(grave) == at.HEAD
@@ -331,7 +331,7 @@ def test_what_is_buried_says_only_that_it_has_ended():
     assert FORM.merge(grave, ended(callees=[hung_up])) is grave
 
 
-def test_a_grave_goes_when_every_node_knows():
+def test_tombstone_is_pruned_once_all_nodes_have_it():
     grave = bytes(buried(ended(version=7)))
     for before, stays in ((7, True), (8, False)):
         assert (FORM.prune(grave, 1, 10**9, 0, before) is grave) == stays
@@ -376,7 +376,7 @@ def leg_with(**more: Any) -> bytes:
         spoilt(at.AT_PROFILES, 1),
         spoilt(at.AT_STATE, 6),
         spoilt(at.HEAD + at.LEG_LENGTHS + 2 * at.LEG_LATER, 9_999),
-        spoilt(at.HEAD + at.LEG + at.LEG_AT_STRINGS, 0),  # among others' strings
+        spoilt(at.HEAD + at.LEG + at.LEG_AT_STRINGS, 0),  # overlaps the strings of other fields
         leg_with(routes=b"<sip:p;lr>\nRoute: <sip:q>"),
         leg_with(tag=b"t" * (bounds.TAG_BYTES + 1)),
         leg_with(destination=b"\x7f"),
@@ -390,12 +390,12 @@ def leg_with(**more: Any) -> bytes:
         ended(flags=at.WRITTEN | at.SEALED),
     ],
 )
-def test_what_nobody_can_have_written_is_refused(hostile):
+def test_impossible_record_is_rejected(hostile):
     assert FORM.sound(body())
     assert not FORM.sound(hostile)
 
 
-def test_what_is_just_possible_is_taken():
+def test_record_with_maximum_values_is_accepted():
     last, text = 0xFFFFFFFF * 1_000, b"x" * 512
     sides = {
         "contact": text,
@@ -421,7 +421,7 @@ def test_what_is_just_possible_is_taken():
     assert not is_abandoned(body(timeout_at=0), 2**31), "what has no end is never late for it"
 
 
-def test_lists_that_do_not_end_are_refused():
+def test_unterminated_lists_are_rejected():
     for field, blob in ((at.PROFILES, b"\x05n"), (at.VARIABLES, b"\x01n\xff\xff"), (6, b"\x09")):
         whole = body(variables={b"0123456789": b""}, profiles=[(b"0123456789", b"")])
         start = at.HEAD + 2 * at.LEG
@@ -433,7 +433,7 @@ def test_lists_that_do_not_end_are_refused():
         assert not FORM.sound(bytes(hostile))
 
 
-def test_a_callee_does_not_begin_among_the_later_fields_of_another():
+def test_leg_overlapping_extension_fields_of_another_is_rejected():
     first = Leg(b"x", unknown=[(b"colour", b"red")])
     whole = bytearray(body(callees=[first, Leg(b"to")]))
     assert FORM.sound(bytes(whole))
@@ -442,7 +442,7 @@ def test_a_callee_does_not_begin_among_the_later_fields_of_another():
     assert not FORM.sound(body(callees=[first]).replace(b"\x06colour", b"\x60colour"))
 
 
-def test_a_key_has_a_call_id_and_a_tag():
+def test_key_requires_call_id_and_tag():
     for key in (b"call\0from", b"call\0from\x001.2.3", b"c" * 255 + b"\0t"):
         assert is_plausible_key(key)
         assert is_plausible(key, body())
@@ -454,7 +454,7 @@ def test_a_key_has_a_call_id_and_a_tag():
 
 
 @given(st.integers(0, len(body()) - 4), st.integers(0, 2**32 - 1))
-def test_whatever_is_taken_can_be_read(where, value):
+def test_every_accepted_record_can_be_decoded(where, value):
     made = bytearray(body())
     put_u32(made, where, value)
     taken = bytes(made)
@@ -465,7 +465,7 @@ def test_whatever_is_taken_can_be_read(where, value):
         assert FORM.merge(taken, bytes(made)) is taken
 
 
-# -- Of several nodes one sees to a call: the one that is active for its tag, or had it last ------
+# -- One node is responsible for a call: the one active for its sharing tag, or its last owner ----
 
 
 LIFETIME = 43_200
@@ -473,7 +473,7 @@ SETUP = 301
 
 
 class TwoNodes:
-    """Nodes 1 and 2 over one table, as if all that one writes were at the other at once."""
+    """Nodes 1 and 2 sharing one table, simulating instant replication."""
 
     def __init__(self, folder: Path, tag: str = "") -> None:
         self.table = DialogTable.create(str(folder / "dialogs.table"), 100)
@@ -492,13 +492,15 @@ class TwoNodes:
         return Tracker(store)
 
     def call(self, tag: bytes = b"") -> Dialog:
-        """A call that is up, at node 1."""
+        """Create an answered call on node 1."""
         made = self.one.create(invite(), b"s:1", tag=tag)
         made.answered(response(200), b"s:2", b"192.0.2.2:5060")
         return made
 
     def sweep(self, node: int, after_s: int) -> int:
-        """What node 1 or 2 does after some seconds; in which state the call is then, 0: gone."""
+        """Run the sweep on `node` after `after_s` seconds; return the call's state, 0 if
+        removed.
+        """
         tracker = self.one if node == 1 else self.two
         tracker.store.set_time(WALL_MS + after_s * 1000)
         Sweep(tracker).sweep()
@@ -516,7 +518,7 @@ def tagged(tmp_path: Path) -> TwoNodes:
     return TwoNodes(tmp_path, "vip")
 
 
-def test_without_a_cluster_everything_is_ours(tmp_path):
+def test_standalone_node_is_responsible_for_all_calls(tmp_path):
     nodes = TwoNodes(tmp_path)
     store = nodes.one.store
     alone = DialogStore(
@@ -526,7 +528,7 @@ def test_without_a_cluster_everything_is_ours(tmp_path):
     assert alone.acts(nodes.call(b"vip").payload)
 
 
-def test_without_a_tag_who_had_it_last_sees_to_it(untagged):
+def test_last_writer_is_responsible_for_untagged_call(untagged):
     call, stores = untagged.call(), (untagged.one.store, untagged.two.store)
     assert [store.acts(call.payload) for store in stores] == [True, False]
     assert untagged.sweep(2, LIFETIME + 1) == DialogState.CONFIRMED_NA
@@ -537,7 +539,7 @@ def test_without_a_tag_who_had_it_last_sees_to_it(untagged):
     assert untagged.sweep(2, LIFETIME + 1) == DialogState.DELETED
 
 
-def test_a_profile_in_which_other_nodes_had_calls_goes(untagged):
+def test_profile_with_only_remote_counts_expires(untagged):
     untagged.members.accept(b"all\0", 2, 1, 4, WALL_MS // 1_000 + 9, WALL_MS // 1_000)
     for seconds in (8, 9):
         untagged.one.store.set_time(WALL_MS + seconds * 1_000)
@@ -545,13 +547,13 @@ def test_a_profile_in_which_other_nodes_had_calls_goes(untagged):
         assert untagged.members.has(b"all\0") == (seconds == 8)
 
 
-def test_with_one_address_who_has_made_it_sees_to_it_unless_late(untagged):
+def test_anycast_call_is_handled_by_its_creator_unless_overdue(untagged):
     stores = untagged.one.store, untagged.two.store
     for store in stores:
         store.rules = DialogRules(node=store.rules.node, anycast=True)
     call = untagged.two.open(untagged.call().key)
     call.leg = at.HEAD
-    assert call.hung_up(2, 200)  # at node 2, while node 1 may have seen the same
+    assert call.hung_up(2, 200)  # on node 2; node 1 may have seen the same BYE
     assert [store.acts(call.payload) for store in stores] == [True, False]
     for late, acts in ((9, [True, False]), (10, [False, True])):
         for store in stores:
@@ -563,7 +565,7 @@ def test_with_one_address_who_has_made_it_sees_to_it_unless_late(untagged):
     assert not stores[0].acts(bytes(sealed))
 
 
-def test_with_a_tag_who_is_active_for_it_does(tagged):
+def test_node_active_for_sharing_tag_is_responsible(tagged):
     payload = tagged.call().payload
     assert not tagged.one.store.acts(payload)
     tagged.pages[1].set_tag(b"vip", 1, active=True)
@@ -578,21 +580,21 @@ def test_with_a_tag_who_is_active_for_it_does(tagged):
 
 
 @pytest.mark.parametrize(("tag", "acts"), [(b"vip", [False, True]), (b"former", [True, False])])
-def test_a_call_may_have_a_tag_of_its_own(untagged, tag, acts):
-    """One that is configured no more is none."""
+def test_call_may_have_its_own_sharing_tag(untagged, tag, acts):
+    """A tag that is no longer configured is treated as no tag."""
     payload = untagged.call(tag).payload
     untagged.pages[1].set_tag(b"vip", 1, active=True)
     assert [each.store.acts(payload) for each in (untagged.one, untagged.two)] == acts
 
 
-def test_what_a_gone_node_had_is_adopted_after_ten_minutes(untagged):
+def test_call_of_failed_node_is_adopted_after_ten_minutes(untagged):
     untagged.call()
     over = LIFETIME + 600
     assert untagged.sweep(2, over - 1) == DialogState.CONFIRMED_NA
     assert untagged.sweep(2, over) == DialogState.DELETED
 
 
-def test_what_has_a_tag_is_never_adopted(tagged):
+def test_call_with_sharing_tag_is_never_adopted(tagged):
     tagged.call()
     assert tagged.sweep(2, LIFETIME + 6_000) == DialogState.CONFIRMED_NA
 
@@ -601,8 +603,8 @@ def test_what_has_a_tag_is_never_adopted(tagged):
     ("what", "due_s"),
     [("answered", LIFETIME), ("up", LIFETIME), ("invited", SETUP), ("ended", 5), ("wanted", 0)],
 )
-def test_a_call_is_adopted_when_its_node_has_not_seen_to_it_for_ten_minutes(untagged, what, due_s):
-    """Not for its pings; for its end, and so that its record is written."""
+def test_call_is_adopted_when_overdue_for_ten_minutes(untagged, what, due_s):
+    """Overdue pings do not count. A call is adopted only to end it and write its CDR."""
     made, wall = untagged.one.create(invite(), b"s:1", at.PING_CALLER), WALL_MS // 1000
     if what != "invited":
         made.answered(response(200), b"s:2", b"192.0.2.2:5060")
@@ -616,7 +618,7 @@ def test_a_call_is_adopted_when_its_node_has_not_seen_to_it_for_ten_minutes(unta
     assert [is_abandoned(made.payload, wall + due_s + late) for late in (599, 600)] == [False, True]
 
 
-def test_who_acts_can_tell_whether_somebody_else_did_meanwhile(tagged):
+def test_active_node_detects_intermediate_failover(tagged):
     payload = tagged.call().payload
     store = tagged.one.store
     tagged.pages[0].set_tag(b"vip", 5, active=True)

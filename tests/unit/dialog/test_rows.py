@@ -1,4 +1,4 @@
-"""Dialogs as rows: nothing is lost on the way there and back, and nothing hostile comes back."""
+"""Tests for dialogs as database rows: lossless round trips and rejection of unsafe rows."""
 
 from __future__ import annotations
 
@@ -75,11 +75,11 @@ def up(**more: Any) -> DialogRecord:
 
 
 def stored(record: DialogRecord) -> DialogRecord:
-    """What is read of the row that was written."""
+    """Convert a record to a row and return the record read back from it."""
     return read_row(dialog_row(record))
 
 
-def test_the_columns_are_opensips():
+def test_columns_match_opensips_schema():
     row = dialog_row(up())
     assert set(row) == {column.name for column in dialog.columns}
     assert row["to_tag"] == "to", "the callee that is up"
@@ -100,7 +100,7 @@ def test_the_columns_are_opensips():
     assert dialog_row(ringing)["callee_sock"] == "udp:192.0.2.8:5070"
 
 
-def test_a_column_has_as_much_of_a_text_as_fits():
+def test_long_text_is_truncated_to_column_width():
     record = up(from_uri=b"\xff" + b"x" * 300)
     record.callees[1].sdp = b"v=1"
     row = dialog_row(record)
@@ -118,19 +118,19 @@ def test_a_column_has_as_much_of_a_text_as_fits():
         assert {len(row[column]) for column in columns} == {size}
 
 
-def test_no_variable_of_a_policy_passes_for_the_version():
+def test_policy_variable_cannot_spoof_version():
     row = dialog_row(up(variables={b"_v": b"0" * 16}))
     assert basis_of(row) == up().version
 
 
-def test_a_column_has_no_nul_and_may_lose_its_last_blanks():
+def test_nul_is_replaced_and_trailing_blanks_may_be_stripped():
     assert dialog_row(up(profiles=[(b"n", b"a\0")]))["profiles"] == "n#1#a\ufffd|"
     record = up(variables={})
     record.caller.routes += b" "
     assert read_row(dialog_row(record) | {"caller_route_set": up().caller.routes}) == record
 
 
-def test_a_row_is_the_record():
+def test_row_round_trip():
     record = up(variables={b"account": b"1#7|\\"})
     found = stored(record)
     assert found == record
@@ -138,7 +138,7 @@ def test_a_row_is_the_record():
 
 
 @given(URI, URI, TEXT, st.binary(max_size=200), st.integers(0, 2**64 - 1))
-def test_whatever_is_in_it(contact, uri, name, value, v):
+def test_row_round_trip_with_arbitrary_content(contact, uri, name, value, v):
     record = up(from_uri=uri, version=v, variables={b"x" + name: value})
     record.caller.contact = contact
     row = dialog_row(record)
@@ -152,7 +152,7 @@ def memory(blob: bytes) -> bytes:
     return bytes(bytearray(blob))
 
 
-def test_a_column_that_opensips_has_changed_counts():
+def test_column_changed_by_opensips_overrides_stored_record():
     changed = {
         "state": 5,
         "timeout": 1_800_000_000,
@@ -178,7 +178,7 @@ def test_a_column_that_opensips_has_changed_counts():
     assert found == record
 
 
-def test_a_row_of_opensips_alone():
+def test_row_written_only_by_opensips_is_read():
     row = dialog_row(up()) | {
         "vars": b"account#1#4711|end_headers#1#X: 1|big#1#%b|cut\\|off#x" % (b"x" * 4_083),
         "caller_contact": "<sip:a@h>;x",
@@ -193,7 +193,7 @@ def test_a_row_of_opensips_alone():
     assert decode(found.key, encode(found)).timeout_at == 1_700_040_000
 
 
-def test_all_that_a_row_of_opensips_says():
+def test_all_fields_of_opensips_row_are_read():
     names = {"mangled_from_uri": b"sip:1@carrier", "mangled_to_uri": b"sip:2@carrier"}
     row = dialog_row(up(**names)) | {
         "vars": b"uCSDP#1#v=0 a|ucSDP#1#v=0 b|count#2#many|",
@@ -211,7 +211,7 @@ def test_all_that_a_row_of_opensips_says():
         state=DialogState.CONFIRMED,
         created_ms=began,
         answered_ms=began,
-        timeout_at=1,  # without an end it would stay for ever
+        timeout_at=1,  # without a timeout the dialog would never expire
         lifetime=1,
         flags=at.REINVITE_PING_CALLER,
         invite_cseq=9,
@@ -227,7 +227,7 @@ def test_all_that_a_row_of_opensips_says():
     assert again[b"count"] == again[b"uCSDP"] == b"1", "it is no number, whatever it says"
 
 
-def test_what_a_row_says_is_taken_up_to_its_bounds():
+def test_row_values_are_read_up_to_their_limits():
     longest = b"v" * bounds.DIALOG_SDP_BYTES
     row = dialog_row(up()) | {"flags": 1 << 12, "dlg_id": 2**64 - 1, "caller_cseq": "-1"}
     row |= {"vars": b"uCSDP#1#%b|ucSDP#1#%b0|" % (longest, longest), "callee_cseq": "9" * 10}
@@ -252,18 +252,18 @@ def test_what_a_row_says_is_taken_up_to_its_bounds():
     assert {leg.cseq, leg.caller_generated, leg.generated} == {bounds.CSEQ}
 
 
-def test_a_variable_that_has_no_room_takes_none_from_those_behind_it():
+def test_oversized_variable_does_not_displace_later_ones():
     variables = [(b"big", b"x" * 5_000), (b"n" * 256, b"x" * 3_835), (b"account", b"17")]
     found = read_row(dialog_row(up()) | {"vars": joined(variables), "rt_on_hangup": "over"})
     assert [*found.variables] == [b"account", KEPT]
 
 
-def test_a_plain_row_has_ascii_alone():
+def test_plain_row_contains_only_ascii():
     row = plain_row(dialog_row(up(from_uri="sip:jörg@example.com".encode())))
     assert row["from_uri"] == "sip:j?rg@example.com"
 
 
-def test_profiles_are_taken_up_to_their_bounds():
+def test_profiles_are_read_up_to_their_limits():
     pairs = [(b"n" * size, b"v") for size in (31, 32)] + [(b"n", b"v" * size) for size in (96, 97)]
     row = dialog_row(up()) | {"vars": None, "profiles": joined(pairs).decode()}
     assert read_row(row).profiles == pairs[::2]
@@ -295,14 +295,14 @@ def test_profiles_are_taken_up_to_their_bounds():
         {"state": 2**70},
     ],
 )
-def test_what_must_not_get_into_a_message_is_refused(hostile):
+def test_row_with_values_unsafe_for_sip_messages_is_rejected(hostile):
     row = dialog_row(up()) | {"vars": None}
     assert read_row(row).state == DialogState.CONFIRMED
     with pytest.raises(CorruptRecord):
         read_row(row | hostile)
 
 
-def test_a_record_in_vars_is_checked_as_columns_are():
+def test_record_embedded_in_vars_is_validated_like_columns():
     record = up()
     record.callees[0].routes = b"<sip:p;lr>\r\nEvil: 1"
     with pytest.raises(CorruptRecord):
@@ -312,7 +312,7 @@ def test_a_record_in_vars_is_checked_as_columns_are():
 
 
 @given(st.binary(max_size=300))
-def test_any_bytes_in_vars(blob):
+def test_arbitrary_bytes_in_vars_are_tolerated(blob):
     row = dialog_row(up())
     for vars_ in (
         blob,
@@ -328,25 +328,25 @@ def test_any_bytes_in_vars(blob):
 
 
 @given(st.dictionaries(TEXT.filter(len), TEXT))
-def test_lists_of_opensips(pairs):
+def test_opensips_list_format_round_trip(pairs):
     assert dict(split(joined(pairs.items()))) == pairs
 
 
-def test_what_has_no_name_or_no_type_of_opensips_is_passed_over():
+def test_entries_without_name_or_opensips_type_are_skipped():
     assert [*typed(b"#x|#1#x|a#3#x|b#1#x#y|c|d#2#7|")] == [(b"d", b"2", b"7")]
     numbers = [(b"a", b"-7"), (b"b", b"7x"), (b"c", b"7")]
     assert joined(numbers, (b"a", b"b")) == b"a#2#-7|b#1#7x|c#1#7|"
 
 
 @pytest.mark.parametrize("number", [b"-1", b"many"])
-def test_what_is_kept_for_opensips_may_be_anything(number):
+def test_preserved_opensips_values_may_be_malformed(number):
     kept = [(b"flags", number), (b"module_flags", number), (b"rt_on_answer", b"\xff")]
     row = dialog_row(up(flags=0, variables={KEPT: joined(kept)}))
     assert (row["flags"], row["module_flags"], row["rt_on_answer"]) == (ENGAGED, 0, "\ufffd")
     assert KEPT not in read_row(dialog_row(up()) | {"module_flags": "0"}).variables
 
 
-def test_vars_never_outgrows_its_column():
+def test_vars_never_exceeds_column_size():
     record = up(key=b"c" * 255 + b"\0from", variables={b"n": b"v" * 4_000})
     record.callees = [Leg(b"t%d" % n, sdp=b"s" * 4_096) for n in range(10)]
     record.flags, record.caller.sdp = 0, b"s" * 2_000
@@ -355,14 +355,14 @@ def test_vars_never_outgrows_its_column():
         assert len(dialog_row(record)["vars"]) <= VARS_BYTES
     assert stored(record).callees == [Leg(b"t0")], "of those who only ring the first stays"
     sizes = set()
-    for size in range(40_500, 42_500, 20):  # of what cannot be left out
+    for size in range(40_500, 42_500, 20):  # size of a field that cannot be omitted
         record.plan = b"p" * size
         with suppress(CorruptRecord):
             sizes.add(len(dialog_row(record)["vars"]))
     assert VARS_BYTES - 50 < max(sizes) <= VARS_BYTES
 
 
-def test_a_large_call_goes_without_its_session_descriptions():
+def test_large_call_is_stored_without_sdp():
     record = up()
     record.callees = [
         Leg(b"t%d" % n, b"sip:x", b"", b"", state=DialogState.CONFIRMED, sdp=b"s" * 4_096)
@@ -383,8 +383,8 @@ def test_a_large_call_goes_without_its_session_descriptions():
         dialog_row(record)
 
 
-def test_a_row_that_opensips_wrote_anew_counts_as_changed_by_others():
-    """It puts the newest variable first: the version is no more where SQL would find it."""
+def test_row_rewritten_by_opensips_counts_as_externally_changed():
+    """OpenSIPS puts the newest variable first, so SQL no longer finds the version at the start."""
     record = up(variables={b"account": b"17"})
     row = dialog_row(record)
     anew = joined(list(split(row["vars"]))[::-1])
@@ -398,10 +398,10 @@ def test_a_row_that_opensips_wrote_anew_counts_as_changed_by_others():
     assert read_row(row | {"vars": changed}) == up(variables={b"account": b"18"}, version=0)
 
 
-def test_what_opensips_emptied_is_known():
-    """It does so at each change, unless `db_flush_vals_profiles` is set."""
+def test_columns_cleared_by_opensips_are_restored_from_known_record():
+    """OpenSIPS clears them on every update unless `db_flush_vals_profiles` is set."""
     record = up(variables={b"account": b"17"})
-    record.caller.contact = b"sip:" + b"x" * 300  # more than its column has
+    record.caller.contact = b"sip:" + b"x" * 300  # longer than its column
     row = dialog_row(record) | {
         "vars": None,
         "profiles": None,
@@ -416,7 +416,7 @@ def test_what_opensips_emptied_is_known():
     assert read_row(row).profiles == []
 
 
-def test_what_only_opensips_uses_comes_back():
+def test_opensips_only_values_are_written_back():
     theirs = {
         "dlg_id": 8436921820443,
         "vars": b"cct#1#|uCSDP#1#v=0|Cct#1#Contact: <sip:x>|units#2#42|plan#1#gold\\|x|n#2#7|",
@@ -445,7 +445,7 @@ def test_what_only_opensips_uses_comes_back():
     assert b"uCSDP" not in kinds
 
 
-def test_a_row_of_0_1_0_opens_whole():
+def test_row_written_by_0_1_0_is_read_completely():
     record = up(variables={b"account": b"1#7|\\"})
     row = dialog_row(record)
     text = dict(split(row["vars"]))
@@ -456,7 +456,7 @@ def test_a_row_of_0_1_0_opens_whole():
     assert record.db_id >> 32 < 4_096, "beyond its table OpenSIPS crashes"
 
 
-def test_transports_have_opensips_names():
+def test_sockets_use_opensips_transport_names():
     record = up()
     record.caller.socket = b"192.0.2.9:5060;transport=tcp"
     row = dialog_row(record)
@@ -466,14 +466,14 @@ def test_transports_have_opensips_names():
     assert [leg.socket for leg in found.callees] == [b"192.0.2.10:5070"]
 
 
-def test_texts_may_come_back_as_bytes():
-    """As from columns of a binary type: nobody has changed anything."""
+def test_text_columns_may_be_read_as_bytes():
+    """Binary columns return bytes, which must not count as an external change."""
     row = dialog_row(up())
     row |= {name: value.encode() for name, value in row.items() if isinstance(value, str)}
-    row["callee_contact"] += b"  "  # as CHAR fills it up
+    row["callee_contact"] += b"  "  # CHAR columns are padded with blanks
     assert read_row(row) == stored(up())
 
 
-def test_a_column_of_another_type_or_encoding_costs_no_call():
+def test_wrong_column_type_or_encoding_does_not_lose_call():
     found = read_row(dialog_row(up()) | {"caller_cseq": date.min, "caller_contact": "sip:\udcff@x"})
     assert (found.callees[1].cseq, found.caller.contact) == (0, b"sip:?@x")

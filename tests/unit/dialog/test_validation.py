@@ -1,4 +1,4 @@
-"""Whether a request is in order within its call, as a policy asks it."""
+"""Tests for validating in-dialog requests from a policy."""
 
 from __future__ import annotations
 
@@ -15,8 +15,8 @@ BOB = "192.0.2.2:5060"
 
 
 @pytest.mark.parametrize(("number", "passes"), [("7", True), ("8", True), ("6", False)])
-def test_the_same_request_may_pass_twice(number, passes):
-    """Another proxy sends it back through us: under a branch of its own, with the same number."""
+def test_spiralled_request_may_pass_twice_with_same_cseq(number, passes):
+    """Another proxy routes the request back with its own branch and the same CSeq."""
     kit = PolicyKit(RESIDENTIAL, users={}, profiles=[])
     alice = Telephone("alice", address("192.0.2.1:5060"), domain="example.net")
     kit.register("sip:bob@example.com", f"sip:bob@{BOB}")

@@ -1,4 +1,4 @@
-"""Requests of our own within a dialog: where they go, and by which numbers (RFC 3261 §12.2)."""
+"""Tests for routing and CSeq of locally generated in-dialog requests (RFC 3261 §12.2)."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def made(record: DialogRecord, to_caller: bool, method: str, **content: bytes) -
     )
 
 
-def test_a_bye_to_the_callee_comes_from_the_caller():
+def test_bye_to_callee_uses_caller_identity():
     bye = made(call(), False, "BYE", headers=b"Reason: Q.850;cause=16\r\n")
     assert (bye.method, bye.request_uri, bye.cseq) == ("BYE", b"sip:bob@192.0.2.2", 17)
     assert (bye.from_addr.uri, bye.from_tag) == (b"sip:alice@example.com", b"a-tag")
@@ -62,7 +62,7 @@ ALICE, BOB = b"sip:alice@192.0.2.1:5062", b"sip:bob@192.0.2.2"
         (False, (b"other", b"sip:1@x", b"sip:2@x"), (BOB, ALICE)),
     ],
 )
-def test_each_side_is_shown_the_names_that_it_has_seen(to_caller, names, contacts):
+def test_each_party_gets_the_dialog_identifiers_it_knows(to_caller, names, contacts):
     record = call()
     record.callee_call_id = b"other"
     record.mangled_from_uri, record.mangled_to_uri = b"sip:1@x", b"sip:2@x"
@@ -74,20 +74,20 @@ def test_each_side_is_shown_the_names_that_it_has_seen(to_caller, names, contact
     assert not made(record, to_caller, "ACK").has(CONTACT)
 
 
-def test_a_body_has_the_type_that_is_given():
+def test_body_uses_given_content_type():
     notify = made(call(), True, "NOTIFY", body=b"SIP/2.0 200 OK", content_type=b"message/sipfrag")
     assert b"\r\nContent-Type: message/sipfrag\r\n" in notify.data
 
 
 @pytest.mark.parametrize(("to_caller", "user", "side"), [(True, b"bob", 2), (False, b"alice", 1)])
-def test_in_a_hidden_call_our_contact_leads_to_the_other_side(to_caller, user, side):
+def test_contact_in_topology_hidden_call_identifies_other_party(to_caller, user, side):
     record = call()
     record.hidden = listed([(b"", b"tu "), (b"b-tag", b"<sip:192.0.2.100;lr;did=1.2>")])
     contact = made(record, to_caller, "UPDATE").header(CONTACT)
     assert contact == b"<sip:%b@192.0.2.100;did=1.2;th=%d>" % (user, side)
 
 
-def test_a_loose_route_set_stays_in_front_of_the_target():
+def test_loose_routing_keeps_remote_target_as_request_uri():
     routes = [b"<sip:p%d.example.net;lr>" % number for number in (1, 2, 3)]
     record = call(routes=b", ".join(routes))
     assert way_to(record.callees[0]).next_hop == b"sip:p1.example.net;lr"
@@ -96,7 +96,7 @@ def test_a_loose_route_set_stays_in_front_of_the_target():
     assert bye.values(ROUTE) == routes
 
 
-def test_a_strict_router_is_the_request_uri():
+def test_strict_router_becomes_request_uri():
     record = call(routes=b"<sip:p1.example.net>,<sip:p2.example.net;lr>", socket=b"s:2")
     way = way_to(record.callees[0])
     assert (way.next_hop, way.socket) == (b"sip:p1.example.net", b"s:2")
@@ -105,25 +105,25 @@ def test_a_strict_router_is_the_request_uri():
     assert bye.values(ROUTE) == [b"<sip:p2.example.net;lr>", b"<sip:bob@192.0.2.2>"]
 
 
-def test_a_side_without_contact_cannot_be_reached():
+def test_party_without_contact_is_unreachable():
     with pytest.raises(BadMessage):
         way_to(call(contact=b"").callees[0])
     assert not made(call(contact=b""), True, "OPTIONS").has(CONTACT), "nor is it named"
 
 
-def test_who_plays_to_a_waiting_caller_gets_requests_as_any_callee():
+def test_external_music_server_of_parked_call_is_an_ordinary_callee():
     record = call()
     for tag, is_ours in ((b"b-tag", True), (b"", False)):
         record.parked = Parked(tag, b"71@x").encode()
         assert is_own_leg(record, record.callees[0]) == is_ours
 
 
-def test_an_rfc2543_side_has_no_tag():
+def test_rfc2543_party_has_no_tag():
     bye = made(call(tag=b""), False, "BYE")
     assert bye.to_tag == b""
 
 
-def test_only_whole_header_lines_are_added():
+def test_only_complete_header_lines_are_accepted():
     for lines in (b"X-Why: 1\r\n", b"Reason: Q.850;cause=16\r\nX-Why:\r\n"):
         assert HEADER_LINES.fullmatch(lines)
     for lines in (
@@ -137,7 +137,7 @@ def test_only_whole_header_lines_are_added():
         assert not HEADER_LINES.fullmatch(lines)
 
 
-# -- CSeq numbers with requests of our own among them: each receiver sees them rise (§12.2.2) -----
+# -- CSeq shifting: with locally generated requests inserted, CSeq still increases (§12.2.2) ------
 
 
 KEY = key_of(b"call", b"caller")
@@ -145,7 +145,7 @@ LEG_AT = layout.HEAD
 
 
 class Direction:
-    """One direction of a dialog: what its sender and its receiver count."""
+    """One direction of a dialog, with the CSeq counters of its sender and receiver."""
 
     def __init__(self, to_caller: bool, first: int) -> None:
         self.to_caller = to_caller
@@ -166,7 +166,7 @@ class Direction:
             self.leg.caller_cseq = number
 
     def passed(self, number: int) -> int:
-        """The number under which a request goes on; its answer comes back with the original."""
+        """Return the CSeq after forwarding, and check that responses map back to the original."""
         out = sent_as(self.payload, LEG_AT, self.to_caller, number)
         assert came_as(self.payload, LEG_AT, self.to_caller, out) == number
         return out
@@ -188,13 +188,13 @@ class Direction:
 
 
 @pytest.mark.parametrize("to_caller", [True, False])
-def test_nothing_is_shifted_until_we_speak(to_caller):
+def test_cseq_is_not_shifted_before_first_generated_request(to_caller):
     direction = Direction(to_caller, 101)
     assert [direction.send() for _ in range(3)] == [direction.sent - 2 + i for i in range(3)]
 
 
 @pytest.mark.parametrize("to_caller", [True, False])
-def test_requests_after_ours_go_on_with_higher_numbers(to_caller):
+def test_cseq_is_shifted_after_generated_requests(to_caller):
     caller = Direction(to_caller, 0)
     assert not to_caller or caller.send()
     assert caller.seen == 1
@@ -202,11 +202,11 @@ def test_requests_after_ours_go_on_with_higher_numbers(to_caller):
     assert caller.passed(1) == 1  # the ACK of the INVITE
     assert caller.send() == 4
     assert [caller.generate(), caller.generate()] == [5, 6]
-    assert caller.passed(2) == 4  # the ACK of the re-INVITE, though we spoke meanwhile
+    assert caller.passed(2) == 4  # the ACK of the re-INVITE, despite requests generated since
     assert caller.send(10) == 16
 
 
-def test_a_callee_that_has_sent_nothing_may_begin_anywhere():
+def test_first_cseq_of_callee_may_have_any_value():
     callee = Direction(True, 0)
     assert callee.generate() == 1
     assert callee.send() == 2
@@ -216,7 +216,7 @@ def test_a_callee_that_has_sent_nothing_may_begin_anywhere():
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_any_mixture_rises(seed):
+def test_cseq_increases_for_any_mix_of_forwarded_and_generated(seed):
     chance = random.Random(seed)
     direction = Direction(bool(seed % 2), chance.randrange(2**30))
     for _ in range(200):
@@ -224,26 +224,26 @@ def test_any_mixture_rises(seed):
             direction.generate()
         else:
             out = direction.send(chance.choice((1, 1, 1, 7)))
-            assert direction.passed(direction.sent) == out  # repeated: the same number
+            assert direction.passed(direction.sent) == out  # a retransmission keeps its CSeq
 
 
 @pytest.mark.parametrize("to_caller", [True, False])
-def test_the_last_number_there_is(to_caller):
+def test_cseq_generation_stops_at_maximum(to_caller):
     leg = Leg(cseq=0x7FFFFFFE, caller_cseq=0x7FFFFFFE)
     assert [take_number(leg, to_caller) for _ in range(2)] == [0x7FFFFFFF, 0]
     assert is_plausible_record(encode(DialogRecord(KEY, callees=[leg]))), "other nodes take it"
 
 
 @pytest.mark.parametrize("to_caller", [True, False])
-def test_a_request_that_is_sent_once_more_is_answered_under_its_own_number(to_caller):
-    """After a challenge, though its sender has used later numbers meanwhile."""
+def test_response_to_resent_request_gets_original_cseq(to_caller):
+    """The request is resent after a challenge, when its sender has already used higher numbers."""
     direction = Direction(to_caller, 6)
     direction.send(3)
     sent = take_number(direction.leg, to_caller, 7)
     assert (sent, direction.passed(7)) == (direction.seen + 1, sent)
 
 
-def test_an_invite_that_went_on_under_another_number_is_counted_on_from_there():
+def test_cseq_offset_continues_from_renumbered_invite():
     record = call()
     assert count_on(record, b"b-tag", 5, 9)
     assert not count_on(record, b"b-tag", 6, 20), "that is known"
@@ -257,7 +257,7 @@ def test_an_invite_that_went_on_under_another_number_is_counted_on_from_there():
 
 @pytest.mark.parametrize("to_caller", [False, True])
 @pytest.mark.parametrize(("last", "since"), [(9, 4), (4, 9)])
-def test_who_speaks_to_a_side_from_now_on_goes_on_above_what_it_has_seen(to_caller, last, since):
+def test_new_peer_continues_above_last_cseq_the_party_received(to_caller, last, since):
     leg = Leg(caller_cseq=2, cseq=3, before=5, caller_before=5)
     assert (heard(leg, True), heard(leg, False)) == (2, 3)
     assert last_sent(leg, to_caller) == heard(leg, not to_caller)
@@ -269,13 +269,13 @@ def test_who_speaks_to_a_side_from_now_on_goes_on_above_what_it_has_seen(to_call
     assert last_sent(leg, to_caller) == 10
 
 
-def test_the_record_keeps_it():
+def test_cseq_offset_is_stored_in_record():
     direction = Direction(False, 5)
     direction.generate()
     assert decode(KEY, direction.payload).callees[0] == direction.leg
 
 
-def test_each_side_sees_the_names_of_the_invite_that_it_had():
+def test_each_party_sees_from_and_to_of_its_own_invite():
     record = call()
     record.mangled_from_uri, record.mangled_to_uri = b"sip:x@y", b"sip:z@y"
     callee = record.callees[0]

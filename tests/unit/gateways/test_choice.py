@@ -1,4 +1,4 @@
-"""Which gateway of a set is first and which next, and when one is taken to be down."""
+"""Tests for gateway selection, failover order and up/down detection."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ def first(
     return found.name
 
 
-def test_shares_follow_weights_also_when_one_is_down(table: GatewayTable) -> None:
+def test_traffic_follows_weights_also_when_a_gateway_is_down(table: GatewayTable) -> None:
     members = gateways(table, a=1, b=2, c=1)
     drawn = Counter(first(table, members, WEIGHT) for _ in range(4_000))
     assert 1_800 < drawn["b"] < 2_200
@@ -62,7 +62,7 @@ def test_shares_follow_weights_also_when_one_is_down(table: GatewayTable) -> Non
     assert "c" not in drawn
 
 
-def test_the_freest_is_first_and_equals_take_turns(table: GatewayTable) -> None:
+def test_least_loaded_gateway_is_first_and_ties_are_spread(table: GatewayTable) -> None:
     members = gateways(table, a=1, b=1, c=1)
     assert first(table, members, FREE, {"a": 50, "b": 10, "c": 70}) == "b"
     assert len({first(table, members, FREE) for _ in range(100)}) == 3
@@ -73,18 +73,18 @@ def test_the_freest_is_first_and_equals_take_turns(table: GatewayTable) -> None:
     assert first(table, members[::4], FREE, {"a": 1}) == "single"
 
 
-def test_the_next_is_the_freest_of_those_who_are_left(table: GatewayTable) -> None:
+def test_failover_picks_least_loaded_remaining_gateway(table: GatewayTable) -> None:
     members, load = GatewaySet(gateways(table, a=1, b=1, c=1), FREE), {"a": 70, "b": 10, "c": 50}
     selection = Selection(members, table, lambda: 0.0, lambda gateway: load[gateway.name], NOW)
     assert [each.name for _ in load if (each := selection.next(NOW))] == ["b", "c", "a"]
 
 
-def test_without_a_capacity_a_weight_says_who_may_have_more(table: GatewayTable) -> None:
+def test_weight_scales_load_of_gateway_without_capacity(table: GatewayTable) -> None:
     members = [gateway(table, f"w{weight}", weight=weight) for weight in (0, 1, 3)]
     assert first(table, members, FREE, {"w0": 2, "w1": 2, "w3": 3}) == "w3"
 
 
-def test_a_gateway_that_goes_moves_only_its_own_keys(table: GatewayTable) -> None:
+def test_removing_a_gateway_remaps_only_its_own_keys(table: GatewayTable) -> None:
     members = gateways(table, a=1, b=1, c=1, d=1)
     keys = [b"user%d" % number for number in range(2_000)]
     before = {key: first(table, members, WEIGHT, key=key) for key in keys}
@@ -97,14 +97,14 @@ def test_a_gateway_that_goes_moves_only_its_own_keys(table: GatewayTable) -> Non
     assert set(moved) == {"a", "b", "c"}
 
 
-def test_each_is_tried_once_the_lowest_priority_first(table: GatewayTable) -> None:
+def test_each_gateway_is_tried_once_lowest_priority_value_first(table: GatewayTable) -> None:
     members = [gateway(table, "spare", priority=2), *gateways(table, a=1, b=1, c=1)]
     selection = Selection(GatewaySet(members, LISTED), table, random.random, lambda gateway: 0, NOW)
     found = [selection.next(NOW) for _ in range(5)]
     assert [each and each.name for each in found] == ["a", "b", "c", "spare", None]
 
 
-def test_where_all_take_turns_the_priority_says_who_follows(table: GatewayTable) -> None:
+def test_priority_sets_failover_order_when_all_gateways_share_traffic(table: GatewayTable) -> None:
     members = [
         gateway(table, name, weight=weight, priority=rank)
         for name, weight, rank in (("a", 0, -9), ("b", 1, -9), ("c", 1, -5))
@@ -119,18 +119,20 @@ def test_where_all_take_turns_the_priority_says_who_follows(table: GatewayTable)
     assert min(found.values()) > 20
 
 
-def test_all_take_turns_also_when_one_is_down(table: GatewayTable) -> None:
+def test_all_priorities_share_traffic_also_when_a_gateway_is_down(table: GatewayTable) -> None:
     members = [gateway(table, name, priority=rank) for rank, name in enumerate("abc")]
     health.switch(table, members[0].row, True, b"", NOW)
     turns = GatewaySet(members, WEIGHT, by_turns=True)
     draws = iter([0.0, 0.99])
     chosen = Selection(turns, table, lambda: next(draws), lambda gateway: 0, NOW).next(NOW)
     assert chosen is not None
-    assert chosen.name == "c"  # though its priority says that it follows b
+    assert chosen.name == "c"  # although by priority it comes after b
 
 
 @pytest.mark.parametrize(("is_down", "chosen"), [(False, "a"), (True, "b")])
-def test_who_weighs_nothing_gets_nothing(table: GatewayTable, is_down: bool, chosen: str) -> None:
+def test_gateway_with_zero_weight_gets_no_calls(
+    table: GatewayTable, is_down: bool, chosen: str
+) -> None:
     members = gateways(table, none=0, a=1, b=1)
     if is_down:
         health.switch(table, members[1].row, True, b"", NOW)
@@ -140,7 +142,7 @@ def test_who_weighs_nothing_gets_nothing(table: GatewayTable, is_down: bool, cho
     assert found.name == chosen
 
 
-def test_one_that_goes_down_meanwhile_is_not_the_next(table: GatewayTable) -> None:
+def test_failover_skips_gateway_disabled_in_the_meantime(table: GatewayTable) -> None:
     members = gateways(table, a=1, b=1, c=1)
     selection = Selection(GatewaySet(members, LISTED), table, random.random, lambda gateway: 0, NOW)
     selection.next(NOW)
@@ -150,14 +152,14 @@ def test_one_that_goes_down_meanwhile_is_not_the_next(table: GatewayTable) -> No
     assert found.name == "c"
 
 
-def test_who_is_switched_off_is_no_reason_to_pass_over_who_looks_down(table: GatewayTable) -> None:
+def test_down_gateway_is_tried_when_all_others_are_disabled(table: GatewayTable) -> None:
     members = gateways(table, off=1, down=1)
     table.put(members[0].row, DISABLED, 1)
     health.switch(table, members[1].row, True, b"", NOW)
     assert first(table, members, LISTED) == "down"
 
 
-def test_a_hundred_are_kept_about_equally_full() -> None:
+def test_load_is_balanced_across_100_gateways() -> None:
     table = GatewayTable.create(None, 256)
     members = gateways(table, **{f"g{at}": 1 for at in range(100)})
     load = Counter[str]()
@@ -167,7 +169,7 @@ def test_a_hundred_are_kept_about_equally_full() -> None:
     assert max(load.values()) < 27
 
 
-def test_of_many_any_two_are_compared_and_never_one_with_itself(table: GatewayTable) -> None:
+def test_two_random_choices_cover_all_pairs_of_distinct_gateways(table: GatewayTable) -> None:
     members = gateways(table, a=1, b=1, c=1, d=1, e=1, f=1)
     pairs = []
     for one, other in product(range(6), range(5)):
@@ -178,14 +180,14 @@ def test_of_many_any_two_are_compared_and_never_one_with_itself(table: GatewayTa
     assert sorted(pairs) == sorted(permutations("abcdef", 2))
 
 
-def test_of_unequal_weights_a_key_goes_to_each_by_its_own(table: GatewayTable) -> None:
+def test_keys_are_distributed_by_weight(table: GatewayTable) -> None:
     members = gateways(table, a=1, none=0, b=3)
     shares = Counter(first(table, members, WEIGHT, key=b"%d" % n) for n in range(2_000))
     assert 1_400 < shares["b"] < 1_600
     assert "none" not in shares
 
 
-def test_failures_are_counted_by_code_as_long_as_there_is_room(healths: GatewayTable) -> None:
+def test_failures_are_counted_per_status_code_until_slots_run_out(healths: GatewayTable) -> None:
     row = healths.claim(b"many", 1)
     for code in range(400, 440):
         healths.add_code(row, code)
@@ -205,13 +207,15 @@ def test_failures_are_counted_by_code_as_long_as_there_is_room(healths: GatewayT
         ("pstn; fax =2; ", {"pstn": 9, "fax": 2}, {b"north pstn": 9, b"north fax": 2}),
     ],
 )
-def test_calls_of_each_kind(resource: str, takes: dict[str, int], apart: dict[bytes, int]) -> None:
+def test_resource_string_is_parsed_into_call_limits(
+    resource: str, takes: dict[str, int], apart: dict[bytes, int]
+) -> None:
     entry = GatewayEntry("north", "sip:192.0.2.1", calls=9, resource=resource)
     assert (entry.resources, entry.counted_apart) == (takes, apart)
 
 
 @pytest.mark.parametrize("place", ["192.0.2.50", "trunk.example.net:5071;Transport=tcp;x=1"])
-def test_one_with_a_sips_uri_is_reached_by_tls(place: str) -> None:
+def test_gateway_with_sips_uri_is_reached_over_tls(place: str) -> None:
     hostport, _, more = place.partition(";Transport=tcp")
     by_tls = f"{hostport}{more};transport=tls".encode()
     for keeps_uri in (False, True):
@@ -221,12 +225,12 @@ def test_one_with_a_sips_uri_is_reached_by_tls(place: str) -> None:
         assert reached == by_tls
 
 
-def test_a_request_for_nobody_is_for_nobody_there() -> None:
+def test_request_uri_without_user_stays_without_user() -> None:
     gateway = Gateway(GatewayEntry("north", "sip:us@192.0.2.50"), 0)
     assert gateway.target(b"sip:example.com", b"").uri == b"sip:192.0.2.50"
 
 
-def test_the_usual_choice_passes_over_who_is_down(table: GatewayTable) -> None:
+def test_fast_path_selection_skips_disabled_gateway(table: GatewayTable) -> None:
     members = gateways(table, a=1, b=1, c=1)
     for order, key in ((WEIGHT, None), (FREE, None), (LISTED, None), (WEIGHT, b"room-1")):
         usual = first(table, members, order, key=key)
@@ -236,7 +240,7 @@ def test_the_usual_choice_passes_over_who_is_down(table: GatewayTable) -> None:
         table.put(row, DISABLED, 0)
 
 
-# -- When a gateway is taken to be down, and when to be up again ----------------------------------
+# -- Health checks: when a gateway is marked down, and up again -----------------------------------
 
 
 WALL = 1_700_000_000_000
@@ -254,7 +258,7 @@ def row(healths: GatewayTable) -> int:
     return healths.find(b"north")
 
 
-def test_the_third_miss_in_a_row_and_the_second_answer_turn_it(
+def test_gateway_goes_down_after_3_misses_and_up_after_2_responses(
     healths: GatewayTable, row: int
 ) -> None:
     def missed() -> bool:
@@ -273,10 +277,10 @@ def test_the_third_miss_in_a_row_and_the_second_answer_turn_it(
 
 
 @pytest.mark.parametrize(
-    ("heard", "missed", "turned_by"),  # c: a call, P: a probe
+    ("heard", "missed", "turned_by"),  # c: a call, P: an OPTIONS ping
     [("", "PPPPP", 3), ("c", "PPPPP", 0), ("cP", "PPPPP", 3), ("c", "PPccc", 5), ("c", "cPcPc", 5)],
 )
-def test_silence_to_probes_says_nothing_of_one_that_answers_calls_only(
+def test_ping_timeouts_are_ignored_for_gateway_that_responds_only_to_calls(
     healths: GatewayTable, row: int, heard: str, missed: str, turned_by: int
 ) -> None:
     for kind in heard:
@@ -285,13 +289,13 @@ def test_silence_to_probes_says_nothing_of_one_that_answers_calls_only(
     assert turned == [at == turned_by for at in range(1, 6)]
 
 
-def test_the_next_call_may_find_out_what_one_answer_says(healths: GatewayTable, row: int) -> None:
+def test_one_response_allows_trial_call_to_down_gateway(healths: GatewayTable, row: int) -> None:
     health.switch(healths, row, True, b"", WALL)
     assert not health.heard(healths, row, 5, WALL + 1)
     assert healths.is_ready(row, WALL + 1)
 
 
-def test_now_and_then_a_call_may_find_out(healths: GatewayTable, row: int) -> None:
+def test_down_gateway_gets_periodic_trial_call(healths: GatewayTable, row: int) -> None:
     health.switch(healths, row, True, b"", WALL)
     later = WALL + 30_000
     assert not healths.is_ready(row, later - 1)
@@ -300,7 +304,7 @@ def test_now_and_then_a_call_may_find_out(healths: GatewayTable, row: int) -> No
     assert not healths.is_ready(row, later)
 
 
-def test_a_rest_is_bounded(healths: GatewayTable, row: int) -> None:
+def test_retry_after_pause_is_capped(healths: GatewayTable, row: int) -> None:
     health.rest(healths, row, 1_000_000, WALL)
     assert not healths.is_ready(row, WALL + 299_000)
     assert healths.is_ready(row, WALL + 300_000)
@@ -316,11 +320,11 @@ def test_a_rest_is_bounded(healths: GatewayTable, row: int) -> None:
         (b"9" * 10, 0),
     ],
 )
-def test_retry_after_is_read(value: bytes, seconds: int) -> None:
+def test_retry_after_is_parsed(value: bytes, seconds: int) -> None:
     assert health.retry_after(value) == seconds
 
 
-def test_a_row_stays_its_gateways_and_goes_to_another_when_nobody_claims_it(
+def test_health_row_is_stable_and_reused_only_when_unclaimed(
     healths: GatewayTable, row: int
 ) -> None:
     healths.put(row, DOWN, 1)

@@ -1,4 +1,4 @@
-"""Gateways that ask for a login: with the call, and again within it."""
+"""Tests for trunk authentication towards gateways, on initial and in-dialog requests."""
 
 from __future__ import annotations
 
@@ -89,7 +89,7 @@ def call(kit: PolicyKit) -> Sent:
 
 
 def answered(kit: PolicyKit) -> Sent:
-    """A call that the gateway has taken without a login: its 200, as the caller has it."""
+    """Set up a call that the gateway answers without a challenge; return the caller's 200."""
     (answer,) = responses(kit.answer(call(kit), 200))
     kit.follow_up(answer, "ACK")
     return answer
@@ -106,7 +106,7 @@ def calls_on(kit: PolicyKit, name: str) -> int:
 
 
 def by_callee(kit: PolicyKit, invite: Sent, method: str, number: int, more: str = "") -> list[Sent]:
-    """Who has taken a call sends a request within it."""
+    """Send an in-dialog request from the callee and return what the proxy sends."""
     message = invite.message
     target = parse_contacts(message.headers(CONTACT))[0].uri.decode()
     routes = "".join(f"Route: {each.decode()}\n" for each in message.values(RECORD_ROUTE))
@@ -122,10 +122,10 @@ def by_callee(kit: PolicyKit, invite: Sent, method: str, number: int, more: str 
     return kit.receive(text, source=source)
 
 
-# -- with the call --------------------------------------------------------------------------------
+# -- Initial requests -----------------------------------------------------------------------------
 
 
-def test_a_gateway_that_wants_a_login_gets_it_with_the_next_number(kit: PolicyKit) -> None:
+def test_challenged_invite_is_resent_with_credentials_and_next_cseq(kit: PolicyKit) -> None:
     first = call(kit)
     number = first.message.cseq
     (second,) = requests(kit.answer(first, 407, headers=challenge()))
@@ -144,7 +144,7 @@ def test_a_gateway_that_wants_a_login_gets_it_with_the_next_number(kit: PolicyKi
     assert over.message.cseq == sent - 1
 
 
-def test_a_login_covers_the_body_for_a_gateway_that_wants_that(kit: PolicyKit) -> None:
+def test_auth_int_digest_covers_body(kit: PolicyKit) -> None:
     kit.world.worker.features[Gateways].uniform = lambda: 0.5  # the same client nonce each time
     covers = challenge() | {"Proxy-Authenticate": 'Digest realm="r", nonce="n", qop="auth-int"'}
     found = set()
@@ -161,7 +161,7 @@ def test_a_login_covers_the_body_for_a_gateway_that_wants_that(kit: PolicyKit) -
     assert len(found) == 2
 
 
-def test_the_next_carrier_gets_the_number_of_the_caller(kit: PolicyKit) -> None:
+def test_failover_after_challenge_uses_callers_cseq(kit: PolicyKit) -> None:
     first = call(kit)
     (second,) = requests(kit.answer(first, 407, headers=challenge()))
     (third,) = requests(kit.answer(second, 503))
@@ -172,7 +172,7 @@ def test_the_next_carrier_gets_the_number_of_the_caller(kit: PolicyKit) -> None:
 
 
 @pytest.mark.parametrize(("method", "more"), [("MESSAGE", 1), ("SUBSCRIBE", 0), ("REFER", 0)])
-def test_what_more_may_follow_keeps_the_number_of_its_sender(
+def test_dialog_creating_request_keeps_its_cseq_when_resent(
     kit: PolicyKit, method: str, more: int
 ) -> None:
     (asked,) = kit.request(method, "sip:+4930@example.com")
@@ -181,7 +181,9 @@ def test_what_more_may_follow_keeps_the_number_of_its_sender(
 
 
 @pytest.mark.parametrize(("status", "shown"), [(486, 486), (404, 404), (503, 200)])
-def test_what_is_said_after_the_login_counts(kit: PolicyKit, status: int, shown: int) -> None:
+def test_response_to_authenticated_invite_decides_failover(
+    kit: PolicyKit, status: int, shown: int
+) -> None:
     (second,) = requests(kit.answer(call(kit), 407, headers=challenge()))
     sent = kit.answer(second, status)
     for invite in requests(sent):
@@ -189,7 +191,7 @@ def test_what_is_said_after_the_login_counts(kit: PolicyKit, status: int, shown:
     assert [each.message.status for each in responses(sent)] == [shown]
 
 
-def test_a_refused_login_is_a_failed_gateway(kit: PolicyKit) -> None:
+def test_rejected_credentials_cause_failover(kit: PolicyKit) -> None:
     (second,) = requests(kit.answer(call(kit), 407, headers=challenge()))
     (third,) = requests(kit.answer(second, 407, headers=challenge("n2")))
     assert third.to.host == b"192.0.2.51"
@@ -200,7 +202,7 @@ def test_a_refused_login_is_a_failed_gateway(kit: PolicyKit) -> None:
     assert refusal.message.status == 500
 
 
-def test_who_has_hung_up_hears_of_no_login(kit: PolicyKit) -> None:
+def test_challenge_after_cancel_is_not_retried_or_forwarded(kit: PolicyKit) -> None:
     first = call(kit)
     kit.answer(first, 180)
     kit.hang_up()
@@ -208,7 +210,7 @@ def test_who_has_hung_up_hears_of_no_login(kit: PolicyKit) -> None:
     assert [each.line[:3] for each in sent] == ["ACK", "487"]
 
 
-def test_an_old_nonce_is_no_wrong_password(kit: PolicyKit) -> None:
+def test_stale_nonce_is_retried(kit: PolicyKit) -> None:
     first = call(kit)
     (second,) = requests(kit.answer(first, 407, headers=challenge()))
     (third,) = requests(kit.answer(second, 407, headers=challenge("n2", ", stale=true")))
@@ -219,20 +221,20 @@ def test_an_old_nonce_is_no_wrong_password(kit: PolicyKit) -> None:
     assert ack.message.cseq == third.message.cseq
 
 
-def test_a_challenge_without_a_login_of_ours_is_for_the_caller(kit: PolicyKit) -> None:
+def test_challenge_is_forwarded_if_gateway_has_no_credentials(kit: PolicyKit) -> None:
     kit.gateway("north", up=False)
     (refusal,) = responses(kit.answer(call(kit), 407, headers=challenge()))
     assert refusal.message.status == 407
 
 
-def test_a_call_that_is_brought_to_no_gateway_gets_no_login_of_ours(tmp_path: Path) -> None:
+def test_plain_relay_does_not_use_gateway_credentials(tmp_path: Path) -> None:
     kit = made(tmp_path, "async def on_request(request):\n    request.relay()\n")
     (invite,) = requests(kit.request("INVITE", "sip:+4930@192.0.2.50"))
     (refusal,) = responses(kit.answer(invite, 407, headers=challenge()))
     assert refusal.message.status == 407
 
 
-def test_a_call_that_nobody_tracks_keeps_its_numbers(
+def test_untracked_call_keeps_its_cseq_when_resent(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(policy_kit, "CALLS", 4)
@@ -250,10 +252,10 @@ def test_a_call_that_nobody_tracks_keeps_its_numbers(
         assert again.message.cseq == asked.message.cseq + more
 
 
-# -- within a call --------------------------------------------------------------------------------
+# -- In-dialog requests ---------------------------------------------------------------------------
 
 
-def test_a_bye_that_is_asked_for_a_login_ends_the_call(kit: PolicyKit) -> None:
+def test_challenged_bye_is_authenticated_and_ends_call(kit: PolicyKit) -> None:
     (bye,) = kit.follow_up(answered(kit), "BYE")
     assert calls_on(kit, "north") == 1
     (again,) = kit.answer(bye, 407, headers=challenge())
@@ -265,13 +267,14 @@ def test_a_bye_that_is_asked_for_a_login_ends_the_call(kit: PolicyKit) -> None:
     assert calls_on(kit, "north") == 0
 
 
-def test_what_follows_a_reinvite_with_a_login_has_its_number(kit: PolicyKit) -> None:
+def test_requests_after_authenticated_reinvite_use_shifted_cseq(kit: PolicyKit) -> None:
     answer = answered(kit)
     (invite,) = requests(kit.follow_up(answer, "INVITE"))
     number = invite.message.cseq
     (again,) = requests(kit.answer(invite, 407, headers=challenge()))
     assert again.message.cseq == number + 1
-    routes = {"Record-Route": answer.header("Record-Route") or ""}  # for the ACK of the kit
+    # the policy kit needs it to build the ACK
+    routes = {"Record-Route": answer.header("Record-Route") or ""}
     (taken,) = responses(kit.answer(again, 200, headers=routes))
     assert taken.message.cseq == number
     (ack,) = kit.follow_up(taken, "ACK")
@@ -280,7 +283,7 @@ def test_what_follows_a_reinvite_with_a_login_has_its_number(kit: PolicyKit) -> 
     assert bye.message.cseq > number + 1
 
 
-def test_a_refused_login_is_nothing_for_the_phone_and_the_call_is_over(kit: PolicyKit) -> None:
+def test_rejected_bye_credentials_yield_500_and_end_call(kit: PolicyKit) -> None:
     (bye,) = kit.follow_up(answered(kit), "BYE")
     (again,) = kit.answer(bye, 407, headers=challenge())
     (over,) = kit.answer(again, 407, headers=challenge("n2"))
@@ -291,7 +294,7 @@ def test_a_refused_login_is_nothing_for_the_phone_and_the_call_is_over(kit: Poli
     assert gateways.table.codes(gateways.gateway("north").row) == {407: 1}
 
 
-def test_a_phone_hangs_up_a_call_that_came_from_the_gateway(kit: PolicyKit) -> None:
+def test_bye_of_callee_is_authenticated_to_calling_gateway(kit: PolicyKit) -> None:
     kit.register("sip:bob@example.com", "sip:bob@192.0.2.2:5060")
     sent = kit.request("INVITE", "sip:bob@example.com", source="192.0.2.50:5060")
     (invite,) = requests(sent)
@@ -306,7 +309,7 @@ def test_a_phone_hangs_up_a_call_that_came_from_the_gateway(kit: PolicyKit) -> N
     assert (over.message.status, over.message.cseq) == (200, 1)
 
 
-def test_a_phone_that_asks_for_a_password_gets_none_of_ours(kit: PolicyKit) -> None:
+def test_challenge_from_callee_phone_gets_no_gateway_credentials(kit: PolicyKit) -> None:
     kit.register("sip:bob@example.com", "sip:bob@192.0.2.2:5060")
     sent = kit.request("INVITE", "sip:bob@example.com", source="192.0.2.50:5060")
     (answer,) = responses(kit.answer(requests(sent)[0], 200))
@@ -316,7 +319,7 @@ def test_a_phone_that_asks_for_a_password_gets_none_of_ours(kit: PolicyKit) -> N
     assert refusal.message.status == 407
 
 
-def test_a_caller_gets_no_password_that_is_for_the_gateway_it_has_called(kit: PolicyKit) -> None:
+def test_challenge_from_caller_gets_no_gateway_credentials(kit: PolicyKit) -> None:
     invite = call(kit)
     kit.follow_up(responses(kit.answer(invite, 200))[0], "ACK")
     (bye,) = by_callee(kit, invite, "BYE", 1)
@@ -327,10 +330,10 @@ def test_a_caller_gets_no_password_that_is_for_the_gateway_it_has_called(kit: Po
 @pytest.mark.parametrize(
     ("elsewhere", "user"), [("192.0.2.70", None), ("192.0.2.51", None), ("192.0.2.50", b"Us")]
 )
-def test_a_login_is_for_its_gateway_wherever_the_policy_sends_a_request(
+def test_credentials_go_only_to_their_gateway_when_policy_retargets(
     tmp_path: Path, elsewhere: str, user: bytes | None
 ) -> None:
-    """Within a call, once its gateway has refused it."""
+    """The policy retargets an in-dialog request after the gateway has rejected it."""
     kit = made(tmp_path, INSISTENT.format(elsewhere))
     (bye,) = kit.follow_up(answered(kit), "BYE")
     (moved,) = kit.answer(bye, 403)
@@ -342,7 +345,7 @@ def test_a_login_is_for_its_gateway_wherever_the_policy_sends_a_request(
         assert said(sent)[b"username"] == user
 
 
-def test_lines_for_one_target_go_with_its_login(tmp_path: Path) -> None:
+def test_per_target_headers_are_kept_in_authenticated_retry(tmp_path: Path) -> None:
     marked = 'there = target_for(request.uri.raw); request.add_header("X", "1", there)'
     policy = POLICY.replace("request.relay()", f"{marked}; request.relay([there])")
     kit = made(tmp_path, f"from proxy.registrar.lookup import target_for{policy}")
@@ -351,7 +354,7 @@ def test_lines_for_one_target_go_with_its_login(tmp_path: Path) -> None:
     assert (again.header("X"), said(again)[b"username"]) == ("1", b"Us")
 
 
-def test_of_two_accounts_at_one_address_our_listener_says_whose_login_it_is(kit: PolicyKit) -> None:
+def test_listener_selects_between_two_accounts_at_one_address(kit: PolicyKit) -> None:
     sources = kit.world.worker.features[Gateways].sources = GatewaySources()
     for name, socket in (("them", ""), ("we", "192.0.2.100:5060")):
         entry = GatewayEntry(name, "sip:192.0.2.50", username=name, socket=socket)
@@ -363,7 +366,7 @@ def test_of_two_accounts_at_one_address_our_listener_says_whose_login_it_is(kit:
     assert said(again)[b"username"] == b"we"
 
 
-def test_a_gateway_is_known_by_its_call_whoever_else_is_at_its_address(kit: PolicyKit) -> None:
+def test_dialog_identifies_gateway_despite_others_at_same_address(kit: PolicyKit) -> None:
     answer = answered(kit)
     other = Gateway(GatewayEntry("other", "sip:192.0.2.50", username="them"), 0)
     sources = kit.world.worker.features[Gateways].sources = GatewaySources()
@@ -381,7 +384,7 @@ def test_a_gateway_is_known_by_its_call_whoever_else_is_at_its_address(kit: Poli
         'request.lookup("sip:zoe@example.com")',
     ],
 )
-def test_no_login_is_for_whom_a_policy_puts_on_the_way(tmp_path: Path, astray: str) -> None:
+def test_intermediate_hop_added_by_policy_gets_no_credentials(tmp_path: Path, astray: str) -> None:
     kit = made(tmp_path, INSISTENT.replace('[target_for(b"sip:other@{}")]', astray))
     kit.register("sip:eve@example.com", "sip:+4930@192.0.2.50", source="192.0.2.70:5060")
     kit.register("sip:zoe@example.com", "sip:+4930@192.0.2.50", path="<sip:192.0.2.70;lr>")
@@ -392,7 +395,7 @@ def test_no_login_is_for_whom_a_policy_puts_on_the_way(tmp_path: Path, astray: s
     assert over.message.status == 407
 
 
-def test_a_route_of_the_caller_leads_no_login_astray(kit: PolicyKit) -> None:
+def test_route_injected_by_caller_gets_no_credentials(kit: PolicyKit) -> None:
     answer = answered(kit)
     line = b"Record-Route: "
     longer = answer.data.replace(line, line + b"<sip:192.0.2.70;lr>\r\n" + line, 1)
@@ -402,7 +405,7 @@ def test_a_route_of_the_caller_leads_no_login_astray(kit: PolicyKit) -> None:
     assert over.message.status == 407
 
 
-def test_a_refused_login_that_is_not_logged_is_nothing_for_the_phone_either(kit: PolicyKit) -> None:
+def test_repeated_credential_rejection_yields_500_but_is_logged_once(kit: PolicyKit) -> None:
     for _ in range(2):
         (bye,) = kit.follow_up(answered(kit), "BYE")
         (again,) = kit.answer(bye, 407, headers=challenge())
@@ -411,7 +414,7 @@ def test_a_refused_login_that_is_not_logged_is_nothing_for_the_phone_either(kit:
     assert sum(line.startswith("gateway refuses our login") for line in kit.log) == 1
 
 
-def test_a_bye_of_our_own_is_sent_again_with_the_login(kit: PolicyKit) -> None:
+def test_locally_generated_bye_is_resent_with_credentials(kit: PolicyKit) -> None:
     answered(kit)
     worker = kit.world.worker
     tracker = worker.dialogs
@@ -420,7 +423,8 @@ def test_a_bye_of_our_own_is_sent_again_with_the_login(kit: PolicyKit) -> None:
     dialog = tracker.open(key)
     assert dialog is not None
     dialog.change(lambda record: not record.variables.update({END_HEADERS: b"X: 1\r\n"}))
-    sources = worker.features[Gateways].sources = GatewaySources()  # it is known by its call
+    # the dialog identifies the gateway
+    sources = worker.features[Gateways].sources = GatewaySources()
     sources.add(Gateway(GatewayEntry("other", "sip:192.0.2.50"), 0), (address("192.0.2.50:5060"),))
     own = OwnRequests(worker, tracker)
     own.ask(key)
@@ -439,7 +443,7 @@ def test_a_bye_of_our_own_is_sent_again_with_the_login(kit: PolicyKit) -> None:
     assert kit.log == ["gateway refuses our login {'gateway': 'north', 'status': 407}"]
 
 
-def test_an_invite_of_our_own_is_heard_behind_a_login_that_covers_its_body(kit: PolicyKit) -> None:
+def test_local_reinvite_gets_its_response_after_auth_int_challenge(kit: PolicyKit) -> None:
     answered(kit)
     kit.world.worker.features[Gateways].uniform = lambda: 0.5  # the same client nonce each time
     covers = {"Proxy-Authenticate": 'Digest realm="r", nonce="n", qop="auth-int"'}
@@ -454,7 +458,7 @@ def test_an_invite_of_our_own_is_heard_behind_a_login_that_covers_its_body(kit: 
     assert (len(found), told, [each.status for each in heard]) == (2, [200] * 3, [200] * 3)
 
 
-def test_a_gateway_without_a_login_gets_a_bye_of_our_own_once(kit: PolicyKit) -> None:
+def test_local_bye_is_not_resent_if_gateway_has_no_credentials(kit: PolicyKit) -> None:
     kit.gateway("north", up=False)
     answered(kit)
     joints, ((key, _),) = kit.world.joints, kit.world.dialog_table.scan(0, 1000)[0]
@@ -463,8 +467,8 @@ def test_a_gateway_without_a_login_gets_a_bye_of_our_own_once(kit: PolicyKit) ->
 
 
 @pytest.mark.parametrize("logins", [0, 1])
-def test_who_cancels_an_invite_within_a_call_hears_of_no_login(kit: PolicyKit, logins: int) -> None:
-    """A phone that the gateway has called."""
+def test_challenge_to_cancelled_reinvite_yields_487(kit: PolicyKit, logins: int) -> None:
+    """The re-INVITE comes from a phone that the gateway called."""
     kit.register("sip:bob@example.com", "sip:bob@192.0.2.2:5060")
     sent = kit.request("INVITE", "sip:bob@example.com", source="192.0.2.50:5060")
     (called,) = requests(sent)
@@ -478,8 +482,10 @@ def test_who_cancels_an_invite_within_a_call_hears_of_no_login(kit: PolicyKit, l
     assert [each.line[:3] for each in sent] == ["ACK", "487"]
 
 
-def test_the_ack_that_had_to_wait_has_the_number_of_the_login(kit: PolicyKit) -> None:
-    """Who is transferred is asked for an offer, which the new party answers."""
+def test_deferred_ack_has_cseq_of_authenticated_invite(kit: PolicyKit) -> None:
+    """The transferee is asked for an SDP offer, and the ACK carries the transfer target's
+    answer.
+    """
     answered(kit)
     joints = kit.world.joints
     ((key, _),) = kit.world.dialog_table.scan(0, 1000)[0]

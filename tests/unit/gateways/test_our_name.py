@@ -1,4 +1,4 @@
-"""`our_name`: what a gateway gets that knows us by a name, and what comes back by it."""
+"""Tests for `our_name`, the host name advertised to a gateway, in both call directions."""
 
 from __future__ import annotations
 
@@ -43,7 +43,9 @@ def kit(tmp_path: Path, request: pytest.FixtureRequest) -> PolicyKit:
 
 
 @pytest.mark.parametrize("contact", ["sip:alice@192.0.2.1:5062;ob", "sip:alice@10.0.0.7:5062"])
-def test_the_gateway_calls_our_name_and_the_phone_its_own(kit: PolicyKit, contact: str) -> None:
+def test_gateway_sees_our_name_in_contact_and_phone_its_own_uri(
+    kit: PolicyKit, contact: str
+) -> None:
     phone, headers = "192.0.2.1:5062", {"Contact": f"<{contact}>;+sip.instance=x"}
     invite = kit.request("INVITE", "sip:+49@example.com", source=phone, headers=headers)[-1]
     assert invite.header("Contact") == f"<sip:alice@{NAME}>;+sip.instance=x"
@@ -54,10 +56,10 @@ def test_the_gateway_calls_our_name_and_the_phone_its_own(kit: PolicyKit, contac
     assert (bye.to.hostport.decode(), bye.line) == (phone, f"BYE {contact}")
 
 
-def test_a_gateway_behind_a_nat_is_reached_where_it_has_answered_from(kit: PolicyKit) -> None:
+def test_gateway_behind_nat_is_reached_at_source_of_its_response(kit: PolicyKit) -> None:
     invite = kit.request("INVITE", "sip:+49@example.com")[-1]
     kit.world.worker.features[CallTracker] = kit.world.worker.dialogs = (
-        None  # our Route alone says it
+        None  # no dialog tracking: only the Route has it
     )
     answer = kit.answer(invite, 200, headers={"Contact": "<sip:10.0.0.50>"})[-1]
     assert [each.to for each in kit.follow_up(answer, "BYE")] == [invite.to]
@@ -67,10 +69,10 @@ def test_a_gateway_behind_a_nat_is_reached_where_it_has_answered_from(kit: Polic
     ("port", "shown", "behind"),
     [(5062, NAME, ""), (5062, NAME, ", <sip:192.0.2.50;lr>"), (5064, "192.0.2.1:5064", "")],
 )
-def test_a_phone_has_our_name_until_it_moves(
+def test_contact_is_rewritten_to_our_name_until_phone_changes_it(
     kit: PolicyKit, port: int, shown: str, behind: str
 ) -> None:
-    """Our Route brings back the Contact that it had at first, and no other."""
+    """The proxy's Route can restore only the phone's initial Contact."""
     phone, headers = "192.0.2.1:5062", {"Contact": "<sip:alice@192.0.2.1:5062>"}
     invite = kit.request("INVITE", "sip:+49@example.com", source=phone, headers=headers)[-1]
     answer = kit.answer(invite, 200, headers={"Contact": "<sip:192.0.2.50>"})[-1]
@@ -89,7 +91,7 @@ def test_a_phone_has_our_name_until_it_moves(
     assert by_callee(kit, invite, "BYE", 1)[0].line == f"BYE sip:alice@192.0.2.1:{port}"
 
 
-def test_by_a_connection_our_name_stands_in_the_via_as_well(tmp_path: Path) -> None:
+def test_our_name_is_also_used_in_via_over_tcp(tmp_path: Path) -> None:
     (tmp_path / "sipherd.toml").write_text('[listen]\ntcp = ["192.0.2.100:5060"]\n')
     sets = {"a": {"members": {"north": {"uri": "sip:192.0.2.50;transport=tcp", "our_name": NAME}}}}
     options = {"settings": tmp_path / "sipherd.toml", "gateways": sets}
@@ -98,7 +100,7 @@ def test_by_a_connection_our_name_stands_in_the_via_as_well(tmp_path: Path) -> N
     assert str(sent.header("Via")).startswith(f"SIP/2.0/TCP {NAME};branch=")
 
 
-def test_who_calls_our_name_knows_us_by_it_wherever_he_is(kit: PolicyKit) -> None:
+def test_request_to_our_name_is_record_routed_with_it_from_any_source(kit: PolicyKit) -> None:
     invite = kit.request("INVITE", f"sip:+49@{NAME}", source="198.51.100.7:5060")[-1]
     (route,) = invite.message.values(RECORD_ROUTE)
     assert route.startswith(f"<sip:{NAME};lr;".encode())
@@ -112,7 +114,7 @@ def test_who_calls_our_name_knows_us_by_it_wherever_he_is(kit: PolicyKit) -> Non
         ("192.0.2.1:5060", 0, "192.0.2.100:5060"),  # a name without a port may be a domain
     ],
 )
-def test_a_gateway_knows_us_by_the_name_for_its_listener(tmp_path, source, listener, name):
+def test_our_name_is_selected_by_listener(tmp_path, source, listener, name):
     ours = {"one": "192.0.2.100:5060", "two": "192.0.2.100:5070"}
     members = {
         title: {"uri": "sip:192.0.2.50", "our_name": f"{title}.example", "listener": at}
@@ -125,14 +127,14 @@ def test_a_gateway_knows_us_by_the_name_for_its_listener(tmp_path, source, liste
     assert invite.message.values(RECORD_ROUTE)[-1].startswith(f"<sip:{name};lr".encode())
 
 
-def test_a_registrar_calls_its_phones_by_our_name(tmp_path: Path) -> None:
+def test_path_to_upstream_registrar_uses_our_name(tmp_path: Path) -> None:
     sets = {"a": {"members": {"north": {"uri": "sip:192.0.2.50", "our_name": NAME}}}}
     kit = with_policy(tmp_path, "request.add_path(); await request.relay_to('a')", gateways=sets)
     (sent,) = kit.request("REGISTER", "sip:bob@example.com", headers={"Contact": "<sip:bob@x>"})
     assert str(sent.header("Path")).startswith(f"<sip:{NAME};lr;")
 
 
-def test_calls_from_there_are_ours_and_go_on_by_that_name(kit: PolicyKit) -> None:
+def test_inbound_call_to_our_name_is_local_and_record_routed_with_it(kit: PolicyKit) -> None:
     kit.register("sip:bob@example.com", "sip:bob@192.0.2.2:5060")
     invite = kit.request("INVITE", f"sip:bob@{NAME}", source="192.0.2.50:5060")[-1]
     assert f"<sip:{NAME};lr;r2=on" in (invite.header("Record-Route") or "")
@@ -148,11 +150,14 @@ def test_calls_from_there_are_ours_and_go_on_by_that_name(kit: PolicyKit) -> Non
     ("work", "contact"),
     [
         ("request.record_route(); request.add_header('X', '1')", f"<sip:alice@{NAME}>"),
-        ("pass", "<sip:alice@192.0.2.1:5060>"),  # its BYE would not come by us
+        # without Record-Route the BYE would bypass the proxy
+        ("pass", "<sip:alice@192.0.2.1:5060>"),
         ("request.record_route(); request.replace_header('Contact', '<sip:x@y>')", "<sip:x@y>"),
     ],
 )
-def test_whose_contact_a_gateway_gets(tmp_path: Path, work: str, contact: str) -> None:
+def test_contact_is_rewritten_only_when_record_routing(
+    tmp_path: Path, work: str, contact: str
+) -> None:
     script = tmp_path / "routing.py"
     script.write_text(
         f"async def on_request(request):\n    {work}\n    await request.relay_to('a')\n"
@@ -163,7 +168,7 @@ def test_whose_contact_a_gateway_gets(tmp_path: Path, work: str, contact: str) -
     assert kit.request("INVITE", "sip:+49@example.com")[-1].header("Contact") == contact
 
 
-def test_our_name_stands_beside_all_else_that_the_policy_changes(tmp_path: Path) -> None:
+def test_our_name_combines_with_other_policy_changes(tmp_path: Path) -> None:
     members = {"north": {"uri": "sip:192.0.2.50", "our_name": NAME}}
     policy = """
     request.record_route()
@@ -181,7 +186,7 @@ def test_our_name_stands_beside_all_else_that_the_policy_changes(tmp_path: Path)
     assert kit.follow_up(answer, "BYE")[-1].header("From") == invite.header("From")
 
 
-def test_who_has_a_login_of_its_own_in_a_table_keeps_it_beside_our_name() -> None:
+def test_table_gateway_keeps_its_credentials_when_given_our_name() -> None:
     named = {"members": {"gw": {"uri": "sip:192.0.2.51", "our_name": NAME}}}
     sets = {"a": GatewaySetSettings(table="dr_gateways"), "b": GatewaySetSettings(**named)}
     own = GatewayEntry("gw", "sip:192.0.2.51", username="own")
@@ -192,7 +197,7 @@ def test_who_has_a_login_of_its_own_in_a_table_keeps_it_beside_our_name() -> Non
     assert [*groups_of(sets, {"groups": {}})] == ["a", "b"], "no rows, no numbers"
 
 
-def test_an_account_at_another_port_is_registered_there():
+def test_registrar_uri_keeps_port_of_aor():
     said = {"uri": "sip:192.0.2.51", "aor": "sips:us@carrier.example:5071;x", "our_name": NAME}
     entry = entry_of("gw", GatewaySettings.model_validate(said))
     assert (entry.registrar, entry.contact) == ("sips:carrier.example:5071", f"sip:us@{NAME}")
@@ -210,7 +215,7 @@ def test_an_account_at_another_port_is_registered_there():
         ("sip:sbc.example", ""),
     ],
 )
-def test_what_a_section_says_of_an_account_holds_for_the_row_of_that_name(uri, way):
+def test_account_settings_apply_to_table_row_of_same_name(uri, way):
     named = {"username": "us@carrier.example", "password": "secret", "our_name": "us.example"}
     member = {"uri": uri, "calls": 7, "listener": "192.0.2.1:5070", **named}
     options = {"order": "free", "probe": 7, "keep_uri": True}
@@ -237,12 +242,12 @@ def test_what_a_section_says_of_an_account_holds_for_the_row_of_that_name(uri, w
 @pytest.mark.parametrize(
     "name", ["sbc:0", "sbc:65536", "sbc:x", "sip:sbc", "s b c", "a;lr", "a>:1"]
 )
-def test_what_is_no_name(name: str) -> None:
+def test_invalid_our_name_is_rejected(name: str) -> None:
     with pytest.raises(ValidationError, match="is no host name with a port"):
         GatewaySettings.model_validate({"uri": "sip:192.0.2.50", "our_name": name})
 
 
-def test_our_name_says_the_transport_by_which_the_gateway_is_reached(tmp_path: Path) -> None:
+def test_contact_with_our_name_includes_gateway_transport(tmp_path: Path) -> None:
     members = {"north": {"uri": "sip:192.0.2.50;transport=tcp", "our_name": NAME}}
     policy = "request.record_route(); await request.relay_to('carriers')"
     kit = with_policy(tmp_path, policy, gateways={"carriers": {"members": members}})

@@ -1,4 +1,4 @@
-"""OpenSIPS' time recurrences."""
+"""Tests for OpenSIPS time recurrences (`timerec`)."""
 
 from __future__ import annotations
 
@@ -21,7 +21,10 @@ LEAP_MONDAY = datetime(2044, 2, 29, 0, 30, tzinfo=UTC)
 
 
 def changes(text: str) -> str:
-    """When it begins and ceases to hold, two weeks from Monday, 1 June 2026: day.hour."""
+    """List when a recurrence starts and stops matching, as day.hour.
+
+    Covers two weeks from Monday, 1 June 2026.
+    """
     holds = parse(text)
     found: list[str] = []
     for hour in range(14 * 24):
@@ -44,12 +47,14 @@ def changes(text: str) -> str:
         ("20260104T080000||6H|WEEKLY||2|SU,MO", "01.08 01.14 07.08 07.14"),
         ("20251105T080000||6H|MONTHLY||7", "05.08 05.14"),
         ("99991231T080000||6H|DAILY", ""),
-        ("20260105T080000||6H|WEEKLY||0", "01.08 01.14 08.08 08.14"),  # OpenSIPS has it for none
+        # OpenSIPS treats interval 0 as not set
+        ("20260105T080000||6H|WEEKLY||0", "01.08 01.14 08.08 08.14"),
         ("20260101T080000||6H|WEEKLY||-1", "04.08 04.14 11.08 11.14"),
         ("20260601T000000|20260602T000000", "01.00 02.00"),  # once
         ("20260105T000000|20260602T060000Z", "01.00 02.08"),  # from winter to summer
         ("20260605T120000|99991231T235959Z", "05.12"),
-        ("20260601T000000|20260603T000000|6H", "01.00 01.06"),  # the duration counts
+        # the duration takes precedence over the end
+        ("20260601T000000|20260603T000000|6H", "01.00 01.06"),
         ("20260601T000000|20260603T000000|6H|WEEKLY", "01.00 01.06 08.00 08.06"),
         ("20260605T120000", "05.12"),
         ("20260605", "05.00"),
@@ -60,7 +65,7 @@ def changes(text: str) -> str:
         ("20260601T060000Z||3600S", "01.08 01.09"),
         ("20260601T060000z||120M", "01.08 01.10"),
         ("20260105T220000||8H|WEEKLY|||TU", "02.22 03.06 09.22 10.06"),  # past midnight
-        # Without an end, to that of the day, the week, the month or the year.
+        # Without an end time, a period lasts until the end of the day, week, month or year.
         ("20260105T080000|||WEEKLY|||MO", "01.08 02.00 08.08 09.00"),
         ("20260106T080000|||WEEKLY", "02.08 07.00 09.08 14.00"),
         ("20260505T080000|||MONTHLY", "05.08"),
@@ -69,7 +74,7 @@ def changes(text: str) -> str:
         ("20250605T080000|||YEARLY||2", ""),
         ("20250505T080000|||YEARLY|||||||5", ""),
         ("20250605T080000|||YEARLY|||||||1,12,6", "05.08"),
-        # Whole days and weeks, however they begin.
+        # Whole days and weeks, regardless of their start time.
         ("|||WEEKLY|||MO,TU", "01.00 03.00 08.00 10.00"),
         ("||8H|DAILY", "01.00"),
         ("||8H|WEEKLY", "04.00 04.08 11.00 11.08"),
@@ -85,7 +90,7 @@ def changes(text: str) -> str:
         ("20260101T000000|||YEARLY||||||23,24|6", "01.00"),
         ("20260101T080000||8H|MONTHLY||||5|||7", ""),
         ("20260601T080000|||DAILY||5|||||6", "01.08 02.00 06.08 07.00 11.08 12.00"),
-        # Several.
+        # Combinations of several recurrences.
         (OFFICE + "/|20260612T060000Z||2H", "01.08 01.18 08.08 08.18 12.08 12.10"),
         (OFFICE + "/20260612T060000Z/20260613T060000Z", "01.08 01.18 08.08 08.18 12.08"),
         (
@@ -100,7 +105,7 @@ def changes(text: str) -> str:
         (f"{OFFICE} & ( {BERLIN}{LUNCH} / {BERLIN}{ONCE} ) ", "01.12 01.14 08.10 08.16"),
     ],
 )
-def test_a_recurrence_holds_at_its_times(text, expected):
+def test_recurrence_matches_expected_periods(text, expected):
     assert changes(BERLIN + text) == expected
 
 
@@ -108,7 +113,8 @@ def test_a_recurrence_holds_at_its_times(text, expected):
     ("text", "begins", "ends"),
     [
         ("20200101T083059||1M2S|DAILY", "2026-10-25 08:30:59", "2026-10-25 08:32:01"),
-        ("20260101T013000||PT3H|DAILY", "2026-03-09 01:30", "2026-03-09 04:30"),  # summer has begun
+        # daylight saving time has begun
+        ("20260101T013000||PT3H|DAILY", "2026-03-09 01:30", "2026-03-09 04:30"),
         ("20260101T080010|20260101T080020", "2026-01-01 08:00:10", "2026-01-01 08:00:20"),
         ("20260101T080000|||DAILY|20260301T080000", "2026-03-01 08:00", "2026-03-02"),
         ("20260115T080000||P30D|MONTHLY||2", "2026-03-15 08:00", "2026-04-14 08:00"),
@@ -124,7 +130,7 @@ def test_a_recurrence_holds_at_its_times(text, expected):
         ("|||WEEKLY|||TH,FR,SA", "2026-06-04", "2026-06-07"),
     ],
 )
-def test_it_holds_to_the_second(text, begins, ends):
+def test_recurrence_is_accurate_to_the_second(text, begins, ends):
     zone = "America/Kentucky/Louisville"
     holds, second = parse(f"{zone}|{text}"), timedelta(seconds=1)
     first, last = (datetime.fromisoformat(t).replace(tzinfo=ZoneInfo(zone)) for t in (begins, ends))
@@ -133,7 +139,7 @@ def test_it_holds_to_the_second(text, begins, ends):
 
 
 @pytest.mark.parametrize("month", [1, 7])
-def test_the_clock_of_this_machine_holds_in_summer_and_winter(month, monkeypatch):
+def test_local_time_zone_is_used_with_and_without_dst(month, monkeypatch):
     monkeypatch.setenv("TZ", "Europe/Berlin")
     time.tzset()
     try:
@@ -179,7 +185,7 @@ def test_the_clock_of_this_machine_holds_in_summer_and_winter(month, monkeypatch
         ("20260101T000000||||||||||6", "no freq"),
     ],
 )
-def test_a_mistake_is_named(text, mistake):
+def test_invalid_recurrence_error_names_the_problem(text, mistake):
     with pytest.raises(ValueError, match=mistake):
         parse(text)
 
@@ -195,8 +201,8 @@ def test_a_mistake_is_named(text, mistake):
         "WEEKLY||9999999999|MO",
     ],
 )
-def test_a_day_that_never_comes_is_not_searched_for(text, monkeypatch):
-    """That takes the timekeeper seconds, each minute."""
+def test_impossible_date_is_not_searched_indefinitely(text, monkeypatch):
+    """A full search would cost the timekeeper several seconds every minute."""
     never, years = parse(f"UTC|20260101T000000||1H|{text}"), [2026]
     turn = rrule._iterinfo.rebuild
     monkeypatch.setattr(
@@ -207,11 +213,11 @@ def test_a_day_that_never_comes_is_not_searched_for(text, monkeypatch):
 
 
 @pytest.mark.parametrize("frequency", ["DAILY", "WEEKLY", "MONTHLY", "YEARLY"])
-def test_a_day_that_comes_once_in_28_years(frequency):
+def test_date_that_occurs_once_in_28_years_matches(frequency):
     assert parse(f"UTC|20260101T000000||1H|{frequency}|||MO|29|||2")(LEAP_MONDAY)
 
 
-def test_a_new_book_of_routes_has_times_of_its_own():
+def test_new_route_snapshot_reloads_its_recurrences():
     source: Any = SimpleNamespace()
     keeper = Recurrences()
     for text, wanted in (("UTC|20440229", True), ("UTC|20440301", False)):

@@ -1,4 +1,4 @@
-"""REGISTER to carriers: logins, longer times, whose contact counts, and the end of it."""
+"""Tests for outbound REGISTER to carriers: authentication, 423, expiry and unregistering."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ WANTED = GatewayRegistration(
         password="secret",
     ),
 )
-MESSAGE = (  # of every version
+MESSAGE = (  # the same format in every release
     b'["reg-1@node1",8,"north",1,"sip:provider.example","sip:192.0.2.50",'
     b'"sip:us@provider.example","","","",300,"","us","secret"]'
 )
@@ -43,7 +43,7 @@ ASKING = {"WWW-Authenticate": 'Digest realm="provider.example", nonce="n1", qop=
 
 
 class Carrier:
-    """What a registrar gets of us, and says to that."""
+    """A simulated carrier registrar that receives the proxy's REGISTERs and responds to them."""
 
     def __init__(self, folder: Path) -> None:
         script = folder / "routing.py"
@@ -70,7 +70,7 @@ class Carrier:
 
     @property
     def seconds(self) -> int:
-        """For how long we are registered."""
+        """The remaining lifetime of the registration in seconds."""
         return self.table.time(self.row, REGISTERED_UNTIL) - self.kit.world.worker.wall
 
 
@@ -83,23 +83,23 @@ def ours(seconds: int, port: int = 5060) -> str:
     return f"<sip:us@192.0.2.100:{port}>;expires={seconds}"
 
 
-def test_the_timekeeper_asks_as_it_did_before() -> None:
+def test_timekeeper_registration_message_format_is_unchanged() -> None:
     assert WANTED.message == MESSAGE
 
 
 @pytest.mark.parametrize("part", ["registrar", "aor", "contact", "password"])
-def test_what_makes_another_binding_so_that_the_old_one_is_ended(part: str) -> None:
+def test_which_setting_changes_create_a_different_binding(part: str) -> None:
     other = WANTED._replace(entry=WANTED.entry._replace(**{part: "sip:x@other.example"}))
     assert (other.binding == WANTED.binding) == (part == "password")
 
 
-def test_a_gateway_may_be_taken_out_before_it_answers(carrier: Carrier) -> None:
+def test_gateway_may_be_removed_while_register_is_pending(carrier: Carrier) -> None:
     sent, worker = carrier.register(), carrier.kit.world.worker
     worker.features[Gateways] = Gateways({}, carrier.table, worker.features[Gateways].uniform)
     assert (carrier.answer(sent, 200), carrier.kit.log) == ([], [])
 
 
-def test_the_domain_of_the_account_is_asked_by_way_of_the_gateway(carrier: Carrier) -> None:
+def test_register_targets_account_domain_via_gateway(carrier: Carrier) -> None:
     sent = carrier.register()
     assert sent.line == "REGISTER sip:provider.example"
     assert sent.to.host == b"192.0.2.50"
@@ -108,7 +108,7 @@ def test_the_domain_of_the_account_is_asked_by_way_of_the_gateway(carrier: Carri
     assert sent.header("Contact") == "<sip:us@192.0.2.100:5060>"
 
 
-def test_a_third_party_may_register_with_parameters_of_its_own(carrier: Carrier) -> None:
+def test_third_party_registration_with_contact_parameters(carrier: Carrier) -> None:
     params = ';reg-id=1;+sip.instance="<urn:uuid:1>"'
     sent = carrier.register(
         third_party_registrant="sip:admin@provider.example",
@@ -120,7 +120,7 @@ def test_a_third_party_may_register_with_parameters_of_its_own(carrier: Carrier)
     assert sent.header("Contact") == "<sip:us@192.0.2.7>" + params
 
 
-def test_a_login_is_given_once_and_again_for_an_old_nonce(carrier: Carrier) -> None:
+def test_challenge_is_retried_once_and_again_for_stale_nonce(carrier: Carrier) -> None:
     first = carrier.register()
     carrier.answer(first, 100)
     (second,) = carrier.answer(first, 401, **ASKING)
@@ -136,7 +136,7 @@ def test_a_login_is_given_once_and_again_for_an_old_nonce(carrier: Carrier) -> N
     assert carrier.kit.log == [f"registration at gateway failed {said}"]
 
 
-def test_a_failure_is_told_less_and_less_often_and_shortens_no_registration(
+def test_failures_are_logged_with_backoff_and_keep_current_expiry(
     carrier: Carrier,
 ) -> None:
     carrier.answer(carrier.register(), 200, Contact=ours(60))
@@ -150,12 +150,13 @@ def test_a_failure_is_told_less_and_less_often_and_shortens_no_registration(
     assert carrier.kit.log == [f"registration at gateway failed {said}"]
 
 
-def test_a_registrar_that_wants_it_longer_gets_it_longer(carrier: Carrier) -> None:
+def test_423_is_retried_with_min_expires(carrier: Carrier) -> None:
     (second,) = carrier.answer(carrier.register(), 401, **ASKING)
     (third,) = carrier.answer(second, 423, Min_Expires="660")
     assert third.header("Expires") == "660"
     assert "nc=00000002" in (third.header("Authorization") or "")
-    carrier.answer(third, 202, Contact="<sip:us@192.0.2.100>")  # for as long as we have asked
+    # no expires: the requested time applies
+    carrier.answer(third, 202, Contact="<sip:us@192.0.2.100>")
     assert (carrier.state, carrier.seconds) == ("REGISTERED", 660)
 
 
@@ -163,24 +164,24 @@ def test_a_registrar_that_wants_it_longer_gets_it_longer(carrier: Carrier) -> No
     ("status", "state"),
     [(401, "WRONG_CREDENTIALS"), (403, "WRONG_CREDENTIALS"), (404, "REGISTRAR_ERROR")],
 )
-def test_one_that_does_not_want_us(carrier: Carrier, status: int, state: str) -> None:
-    """Or wants a login that we have not."""
+def test_rejected_register_sets_error_state(carrier: Carrier, status: int, state: str) -> None:
+    """A challenge also counts as a rejection when no credentials are configured."""
     assert not carrier.answer(carrier.register(username=""), status, **ASKING)
     assert carrier.state == state
 
 
 @pytest.mark.parametrize(("seconds", "least"), [(300, "300"), (0, "60"), (300, "more"), (300, "")])
-def test_one_that_wants_nothing_longer_has_refused(
+def test_423_without_larger_min_expires_is_an_error(
     carrier: Carrier, seconds: int, least: str
 ) -> None:
-    """Nor does somebody come back who wants to leave."""
+    """A 423 to an unregister request is not retried either."""
     lines = {"Min-Expires": least} if least else {}
     assert not carrier.answer(carrier.register(register=seconds), 423, **lines)
     assert carrier.state == "REGISTRAR_ERROR"
 
 
-def test_one_that_is_never_content_is_left_alone(carrier: Carrier) -> None:
-    """A registration has eight numbers, and the next one begins behind them."""
+def test_endless_423_responses_stop_after_eight_requests(carrier: Carrier) -> None:
+    """Each registration attempt has eight CSeq numbers; the next attempt starts after them."""
     sent, numbers = [carrier.register()], []
     while sent:
         numbers.append(sent[0].message.cseq)
@@ -189,7 +190,7 @@ def test_one_that_is_never_content_is_left_alone(carrier: Carrier) -> None:
     assert carrier.state == "REGISTRAR_ERROR"
 
 
-def test_a_registration_is_a_sign_of_life_and_comes_from_where_calls_do(carrier: Carrier) -> None:
+def test_register_counts_as_health_check_and_uses_gateway_listener(carrier: Carrier) -> None:
     carrier.table.put(carrier.row, MISSES, 2)
     sent = carrier.register(socket=LISTENERS[1])
     assert sent.listener == 1
@@ -199,7 +200,7 @@ def test_a_registration_is_a_sign_of_life_and_comes_from_where_calls_do(carrier:
     assert heard_ms == int(carrier.kit.world.now * 1_000)
 
 
-def test_one_that_takes_us_for_no_time_has_refused(carrier: Carrier) -> None:
+def test_200_with_zero_expires_is_an_error(carrier: Carrier) -> None:
     carrier.answer(carrier.register(), 200, Contact=ours(0))
     assert carrier.state == "REGISTRAR_ERROR"
     said = {"gateway": "north", "status": 200, "times": 1}
@@ -210,7 +211,7 @@ def test_one_that_takes_us_for_no_time_has_refused(carrier: Carrier) -> None:
     ("uri", "state"),
     [("sip:192.0.2.50", "REGISTER_TIMEOUT"), ("sip:gone.example.net", "INTERNAL_ERROR")],
 )
-def test_silence_is_told_from_what_has_no_address(carrier: Carrier, uri: str, state: str) -> None:
+def test_timeout_is_distinguished_from_dns_failure(carrier: Carrier, uri: str, state: str) -> None:
     carrier.table.put(carrier.row, REGISTER_CSEQ, WANTED.cseq)
     wanted = WANTED._replace(entry=WANTED.entry._replace(uri=uri))
     Registering(carrier.kit.world.worker, wanted).begin()
@@ -220,10 +221,10 @@ def test_silence_is_told_from_what_has_no_address(carrier: Carrier, uri: str, st
     assert carrier.state == state
 
 
-def test_each_attempt_goes_to_the_next_address_and_a_login_to_who_has_asked(
+def test_attempts_rotate_addresses_and_credentials_go_to_challenger(
     carrier: Carrier,
 ) -> None:
-    """The resolver draws among SRV records anew each time, and one server's nonce is its own."""
+    """The resolver reorders SRV records on each lookup, and a nonce is valid on one server only."""
     one, other = address("192.0.2.60:5060"), address("192.0.2.61:5060")
     names, uri = carrier.kit.world.names, "sip:pair.example.net"
     names[b"pair.example.net"] = (one, other)
@@ -233,7 +234,7 @@ def test_each_attempt_goes_to_the_next_address_and_a_login_to_who_has_asked(
     assert [each.to for each in carrier.answer(sent[2], 401, **ASKING)] == [one]
 
 
-def test_unregistering_takes_the_same_ways(carrier: Carrier) -> None:
+def test_unregister_is_authenticated_like_register(carrier: Carrier) -> None:
     first = carrier.register(register=0)
     assert (first.header("Expires"), carrier.state) == ("0", "UNREGISTERING")
     (second,) = carrier.answer(first, 401, **ASKING)
@@ -242,7 +243,7 @@ def test_unregistering_takes_the_same_ways(carrier: Carrier) -> None:
     assert carrier.state == "NOT_REGISTERED"
 
 
-def test_an_answer_to_an_earlier_registration_says_nothing(carrier: Carrier) -> None:
+def test_response_to_earlier_register_is_ignored(carrier: Carrier) -> None:
     first = carrier.register()
     carrier.register(cseq=16)
     carrier.answer(first, 403)

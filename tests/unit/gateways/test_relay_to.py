@@ -1,4 +1,4 @@
-"""`await request.relay_to("carriers")`: order, capacity, the next gateway, and what is learnt."""
+"""Tests for `request.relay_to()`: gateway order, capacity, failover and health tracking."""
 
 from __future__ import annotations
 
@@ -72,7 +72,7 @@ def way(kit: PolicyKit) -> str:
     return [line for line in kit.log if line.startswith("way ")][-1]
 
 
-def test_the_first_gateway_gets_the_number_as_it_is(kit: PolicyKit) -> None:
+def test_first_gateway_gets_number_unchanged(kit: PolicyKit) -> None:
     invite = call(kit)
     assert str(invite) == "192.0.2.50:5060 INVITE sip:+4930@192.0.2.50"
     kit.answer(invite, 200)
@@ -83,15 +83,15 @@ def test_the_first_gateway_gets_the_number_as_it_is(kit: PolicyKit) -> None:
     ("dialled", "number"),
     [("sip:+4930@x", "004930"), ("sip:112@x", "112"), ("urn:service:sos.police", "112")],
 )
-def test_a_gateway_may_want_other_digits_but_for_emergencies(kit, dialled, number):
+def test_strip_and_prefix_apply_except_to_emergency_numbers(kit, dialled, number):
     kit.gateway("north", up=False)
     (invite,) = [each for each in kit.request("INVITE", dialled) if is_invite(each)]
     assert str(invite) == f"192.0.2.51:5070 INVITE sip:{number}@192.0.2.51:5070"
 
 
-def test_silence_and_503_lead_on_and_the_answer_says_who_took_it(kit: PolicyKit) -> None:
+def test_timeout_and_503_fail_over_and_result_names_gateway(kit: PolicyKit) -> None:
     call(kit)
-    second = kit.advance(4.1)[-1]  # the others repeat the first
+    second = kit.advance(4.1)[-1]  # the earlier messages are retransmissions
     assert second.to.host == b"192.0.2.51"
     (third,) = [each for each in kit.answer(second, 503) if is_invite(each)]
     assert third.to.host == b"192.0.2.52"
@@ -99,19 +99,19 @@ def test_silence_and_503_lead_on_and_the_answer_says_who_took_it(kit: PolicyKit)
     assert way(kit) == "way {'status': 200, 'taken': 'spare', 'tried': 3}"
 
 
-def test_only_what_a_gateway_could_not_carry_leads_on(kit: PolicyKit) -> None:
+def test_only_gateway_failure_statuses_cause_failover(kit: PolicyKit) -> None:
     statuses = (403, 404, 408, 480, 500, 501, 502, 504, 505, 603)
     led_on = [each for each in statuses if is_invite(kit.answer(call(kit), each)[-1])]
     assert led_on == [408, 500, 502, 504]
 
 
-def test_the_policy_hears_of_what_could_not_be_sent(make: Make) -> None:
+def test_result_reports_status_of_request_that_could_not_be_sent(make: Make) -> None:
     kit = make('request.log("way", status=(await request.relay_to("carriers")).status)')
     kit.request("INVITE", "sip:1@example.com", headers={"Proxy-Require": "telepathy"})
     assert way(kit).endswith("'status': 420}")
 
 
-def test_as_many_are_tried_as_the_policy_says_each_for_as_long(make: Make) -> None:
+def test_policy_limits_number_of_attempts_and_response_timeout(make: Make) -> None:
     kit = make('await request.relay_to("carriers", at_most=2, silence=1)')
     assert call(kit).to.host == b"192.0.2.50"
     second = [each for each in kit.advance(1.1) if is_invite(each)][-1]
@@ -121,20 +121,20 @@ def test_as_many_are_tried_as_the_policy_says_each_for_as_long(make: Make) -> No
 
 
 @pytest.mark.parametrize("status", [404, 486, 603])
-def test_what_the_callee_says_is_passed_on(kit: PolicyKit, status: int) -> None:
+def test_callee_rejection_is_forwarded_without_failover(kit: PolicyKit, status: int) -> None:
     sent = kit.answer(call(kit), status)
     assert not [each for each in sent if is_invite(each)]
     assert [each.message.status for each in sent if not each.message.is_request] == [status]
 
 
-def test_after_the_caller_has_hung_up_nobody_is_tried(kit: PolicyKit) -> None:
+def test_no_failover_after_caller_cancels(kit: PolicyKit) -> None:
     call(kit)
     kit.hang_up()
     assert {each.to.host for each in kit.advance(40)} == {b"192.0.2.50", b"192.0.2.1"}
     assert way(kit) == "way {'status': 487, 'taken': 'nobody', 'tried': 1}"
 
 
-def test_nobody_is_tried_for_a_call_that_has_its_answer(make: Make) -> None:
+def test_no_gateway_is_tried_after_final_response(make: Make) -> None:
     kit = make(
         'request.reply(403)\nrequest.log("way", n=(await request.relay_to("carriers")).tried)'
     )
@@ -143,14 +143,14 @@ def test_nobody_is_tried_for_a_call_that_has_its_answer(make: Make) -> None:
 
 
 @pytest.mark.parametrize(("capacity", "host"), [(0, b"192.0.2.51"), (3, b"192.0.2.50")])
-def test_an_operator_changes_how_many_calls_a_gateway_takes(kit: PolicyKit, capacity, host) -> None:
+def test_operator_can_override_gateway_capacity(kit: PolicyKit, capacity, host) -> None:
     table = kit.world.worker.features[Gateways].table
     table.put(table.find(b"north"), RESIZED, capacity + 1)
     assert [call(kit).to.host for _ in range(3)] == [host] * 3
     assert call(kit).to.host == b"192.0.2.51"
 
 
-def test_a_full_gateway_is_passed_by_and_a_place_comes_back_with_the_end(kit: PolicyKit) -> None:
+def test_full_gateway_is_skipped_until_a_call_ends(kit: PolicyKit) -> None:
     kit.gateway("north", calls=1)
     first = call(kit)
     assert first.to.host == b"192.0.2.50"
@@ -159,20 +159,20 @@ def test_a_full_gateway_is_passed_by_and_a_place_comes_back_with_the_end(kit: Po
     assert call(kit).to.host == b"192.0.2.50"
 
 
-def test_the_freest_gateway_is_known_within_a_moment_and_after_it(make: Make) -> None:
+def test_least_loaded_gateway_is_chosen_in_a_burst_and_afterwards(make: Make) -> None:
     members = {f"g{n}": {"uri": f"sip:192.0.2.5{n}", "calls": 10} for n in range(2)}
     free = {"carriers": {"order": "free", "members": members}}
     kit = make('await request.relay_to("carriers")', free)
     one, other, third = (call(kit) for _ in range(3))
     assert one.to.host != other.to.host
     for each in (one, other, third):
-        if each.to.host == third.to.host:  # which has two of three
+        if each.to.host == third.to.host:  # this gateway has two of the three calls
             kit.answer(each, 486)
     kit.advance(1)
     assert call(kit).to.host == third.to.host
 
 
-def test_a_resource_is_chosen_and_counted_alone(make: Make) -> None:
+def test_resource_is_selected_and_counted_separately(make: Make) -> None:
     kit = make('await request.relay_to("carriers", resource=request.uri.user)')
     members = kit.world.worker.features[Gateways].sets["carriers"].members
     resources = {"south": "conf=1;pstn=1", "spare": "conf=1"}
@@ -198,7 +198,7 @@ def test_a_resource_is_chosen_and_counted_alone(make: Make) -> None:
     assert [figure(kit, name, FULL) for name in ("north", "south", "spare")] == [0, 2, 1]
     table = kit.world.worker.features[Gateways].table
     row = table.claim(counted_as("spare", "conf").encode(), 1)
-    table.put(row, RESIZED, 2 + 1)  # by its operator
+    table.put(row, RESIZED, 2 + 1)  # operator override
     assert [taken("conf") for _ in range(2)] == [["192.0.2.52"], []]
     assert table.count(row, FULL) == 1
 
@@ -206,7 +206,7 @@ def test_a_resource_is_chosen_and_counted_alone(make: Make) -> None:
 @pytest.mark.parametrize(
     ("what", "taken"), [("fails", [0, 0, 1, 1]), ("is late", [1, 1, 0, 0]), ("rests", [0, 0, 1, 1])]
 )
-def test_a_gateway_that_has_not_got_a_call_has_its_places_back(make: Make, what, taken) -> None:
+def test_gateway_that_did_not_get_the_call_releases_its_channels(make: Make, what, taken) -> None:
     kit = make('await request.relay_to("carriers", resource="conf")')
     members = kit.world.worker.features[Gateways].sets["carriers"].members
     more = {"resource": "conf=1", "per_second": 1}
@@ -215,13 +215,13 @@ def test_a_gateway_that_has_not_got_a_call_has_its_places_back(make: Make, what,
     if what == "is late":
         kit.advance(4.1)
     kit.answer(first, {"fails": 503, "is late": 200, "rests": 486}[what])
-    if what == "rests":  # for the rest of this second
+    if what == "rests":  # CPS limit reached for this second
         call(kit)
     places = [counted_as(name, each) for name in ("north", "south") for each in ("", "conf")]
     assert [calls_on(kit, name) for name in places] == taken
 
 
-def test_who_is_free_is_asked_of_each_resource_alone(make: Make) -> None:
+def test_least_loaded_order_is_computed_per_resource(make: Make) -> None:
     members = {name: {"uri": f"sip:192.0.2.5{name}"} for name in "12"}
     body = 'await request.relay_to("all", resource=request.uri.user.decode().strip("-"))'
     kit = make(body, {"all": {"order": "free", "members": members}})
@@ -238,7 +238,7 @@ def test_who_is_free_is_asked_of_each_resource_alone(make: Make) -> None:
     assert [taker("b"), taker("-"), taker("b")] == ["1", "2", "1"]
 
 
-def test_those_who_have_a_resource_are_chosen_as_their_set_is(kit: PolicyKit) -> None:
+def test_resource_subset_inherits_order_of_its_gateway_set(kit: PolicyKit) -> None:
     gateways, entry = (
         kit.world.worker.features.get(Gateways),
         GatewayEntry("a", "sip:a", resource="conf=7"),
@@ -248,7 +248,7 @@ def test_those_who_have_a_resource_are_chosen_as_their_set_is(kit: PolicyKit) ->
     assert [(each.calls, each.row, each.keeps_uri) for each in found.members] == [(7, 3, True)]
 
 
-def test_a_set_of_a_table_has_the_patience_of_its_section(make: Make) -> None:
+def test_table_set_uses_response_timeout_of_its_section(make: Make) -> None:
     tables = {"out": {"table": "dispatcher", "silence": 1}}
     kit = make('await request.relay_to("out:1")', {**CARRIERS, **tables})
     gateways = kit.world.worker.features.get(Gateways)
@@ -257,7 +257,7 @@ def test_a_set_of_a_table_has_the_patience_of_its_section(make: Make) -> None:
     assert b"192.0.2.51" in {each.to.host for each in kit.advance(1.1)}
 
 
-def test_a_late_answer_counts_for_who_has_given_it_though_that_is_full(kit: PolicyKit) -> None:
+def test_late_2xx_counts_for_its_gateway_even_if_full(kit: PolicyKit) -> None:
     late = call(kit)
     second = kit.advance(4.1)[-1]
     assert (late.to.host, second.to.host) == (b"192.0.2.50", b"192.0.2.51")
@@ -267,7 +267,7 @@ def test_a_late_answer_counts_for_who_has_given_it_though_that_is_full(kit: Poli
     assert [calls_on(kit, name) for name in ("north", "south")] == [3, 0]
 
 
-def test_when_none_has_room_the_caller_may_come_back(make: Make) -> None:
+def test_all_gateways_full_yields_503_with_retry_after(make: Make) -> None:
     members = {"north": {"uri": "sip:192.0.2.50", "calls": 1}}
     kit = make('await request.relay_to("one")', {"one": {"members": members}})
     kit.gateway("north", calls=1)
@@ -279,7 +279,7 @@ def test_when_none_has_room_the_caller_may_come_back(make: Make) -> None:
     assert kit.count("sipherd:refusals_no_gateway") == 1
 
 
-def test_a_policy_may_go_on_to_another_set_when_the_first_is_full(make: Make) -> None:
+def test_policy_can_fall_back_to_another_set_when_first_is_full(make: Make) -> None:
     kit = make(
         """
         way = await request.relay_to("one")
@@ -296,16 +296,16 @@ def test_a_policy_may_go_on_to_another_set_when_the_first_is_full(make: Make) ->
 
 
 def figure(kit: PolicyKit, name: str, number: int) -> int:
-    """What the shared table counts of a gateway."""
+    """Return a counter of the named gateway from the shared gateway table."""
     gateways = kit.world.worker.features.get(Gateways)
     (row,) = [each.row for each in gateways.sets["carriers"].members if each.name == name]
     return gateways.table.count(row, number)
 
 
-def test_who_gets_too_many_calls_a_second_is_passed_by_and_keeps_no_place(make: Make) -> None:
+def test_gateway_over_cps_limit_is_skipped_and_holds_no_channel(make: Make) -> None:
     members = {
         "north": {"uri": "sip:192.0.2.50", "calls": 5, "per_second": 1},
-        "south": {"uri": "sip:192.0.2.51", "per_second": 1},  # of its own
+        "south": {"uri": "sip:192.0.2.51", "per_second": 1},  # a separate limit
     }
     kit = make(
         """
@@ -327,7 +327,7 @@ def test_who_gets_too_many_calls_a_second_is_passed_by_and_keeps_no_place(make: 
     assert call(kit).to.host == b"192.0.2.50"
 
 
-def test_impatient_callers_take_no_gateway_down(kit: PolicyKit) -> None:
+def test_cancelled_calls_do_not_mark_gateway_down(kit: PolicyKit) -> None:
     for _ in range(4):
         assert call(kit).to.host == b"192.0.2.50"
         kit.hang_up()
@@ -342,7 +342,7 @@ def test_impatient_callers_take_no_gateway_down(kit: PolicyKit) -> None:
         ("silence=0, timeout=2", 2.1, ["CANCEL"]),
     ],
 )
-def test_a_policy_says_how_long_a_gateway_is_waited_for(
+def test_policy_sets_gateway_timeouts(
     make: Make, limits: str, after: float, then: list[str]
 ) -> None:
     kit = make(f'await request.relay_to("carriers", {limits})')
@@ -353,7 +353,7 @@ def test_a_policy_says_how_long_a_gateway_is_waited_for(
     assert [each.message.method for each in asked if each.data != first.data] == then
 
 
-def test_what_is_counted_of_calls(kit: PolicyKit) -> None:
+def test_gateway_call_statistics(kit: PolicyKit) -> None:
     refused = call(kit)
     kit.answer(refused, 180)
     kit.answer(refused, 486)
@@ -364,8 +364,8 @@ def test_what_is_counted_of_calls(kit: PolicyKit) -> None:
     kit.answer(invite, 200)
     invite = call(kit)
     kit.advance(1)
-    kit.answer(invite, 200)  # it has rung for as long
-    kit.answer(kit.request("MESSAGE", "sip:+4930@example.com")[0], 200)  # is none
+    kit.answer(invite, 200)  # without a 180, the 200 ends the post-dial delay
+    kit.answer(kit.request("MESSAGE", "sip:+4930@example.com")[0], 200)  # not a call
     counted = (TRIED, ANSWERED, RANG, RING_MS, UNHEARD, FULL, TOO_FAST)
     assert [figure(kit, "north", number) for number in counted] == [3, 2, 3, 3_000, 0, 0, 0]
     worker, table = kit.world.worker, kit.world.worker.features[Gateways].table
@@ -373,7 +373,7 @@ def test_what_is_counted_of_calls(kit: PolicyKit) -> None:
     assert (table.codes(row), table.time(row, HEARD_AT)) == ({486: 1}, int(worker.now * 1_000))
 
 
-def test_after_three_silent_calls_a_gateway_is_down_for_all(kit: PolicyKit) -> None:
+def test_three_call_timeouts_mark_gateway_down(kit: PolicyKit) -> None:
     for _ in range(3):
         assert call(kit).to.host == b"192.0.2.50"
         kit.advance(4.1)
@@ -384,7 +384,7 @@ def test_after_three_silent_calls_a_gateway_is_down_for_all(kit: PolicyKit) -> N
     assert table.codes(table.find(b"north")) == {}, "it has said none"
 
 
-def test_a_gateway_says_itself_why_it_is_down(kit: PolicyKit) -> None:
+def test_down_reason_is_status_line_of_gateway(kit: PolicyKit) -> None:
     for _ in range(3):
         kit.answer(call(kit), 503, "No trunks")
     assert "gateway is down {'gateway': 'north', 'reason': b'503 No trunks'}" in kit.log
@@ -394,7 +394,7 @@ def test_a_gateway_says_itself_why_it_is_down(kit: PolicyKit) -> None:
     assert "gateway is up again {'gateway': 'north'}" in kit.log
 
 
-def test_when_all_are_down_they_are_tried_all_the_same(kit: PolicyKit) -> None:
+def test_gateways_are_still_tried_when_all_are_down(kit: PolicyKit) -> None:
     for name in ("north", "south", "spare"):
         kit.gateway(name, up=False)
     first = call(kit)
@@ -404,25 +404,25 @@ def test_when_all_are_down_they_are_tried_all_the_same(kit: PolicyKit) -> None:
     assert call(kit).to.host == b"192.0.2.51"
 
 
-def test_now_and_then_one_call_finds_out_whether_a_gateway_is_up(kit: PolicyKit) -> None:
+def test_down_gateway_gets_periodic_trial_call(kit: PolicyKit) -> None:
     kit.gateway("north", up=False)
     kit.advance(31)
     assert [call(kit).to.host for _ in range(2)] == [b"192.0.2.50", b"192.0.2.51"]
 
 
-def test_retry_after_is_heeded(kit: PolicyKit) -> None:
+def test_retry_after_in_503_pauses_gateway(kit: PolicyKit) -> None:
     kit.answer(call(kit), 503, headers={"Retry-After": "60 (busy)"})
     assert call(kit).to.host == b"192.0.2.51"
     kit.advance(61)
     assert call(kit).to.host == b"192.0.2.50"
 
 
-def test_a_callee_who_may_be_called_later_lets_no_gateway_rest(kit: PolicyKit) -> None:
+def test_retry_after_in_480_does_not_pause_gateway(kit: PolicyKit) -> None:
     kit.answer(call(kit), 480, headers={"Retry-After": "60"})
     assert call(kit).to.host == b"192.0.2.50"
 
 
-def test_a_gateway_is_called_from_the_listener_that_it_knows(make: Make) -> None:
+def test_gateway_is_called_from_its_configured_listener(make: Make) -> None:
     listeners = ("192.0.2.100:5060", "192.0.2.100:5070")
     member = {"uri": "sip:192.0.2.50", "listener": listeners[1]}
     sets = {"carriers": {"members": {"north": member}}}
@@ -431,7 +431,7 @@ def test_a_gateway_is_called_from_the_listener_that_it_knows(make: Make) -> None
 
 
 @pytest.mark.parametrize("key", ["request.uri.user", "request.uri.user.decode()"])
-def test_one_key_goes_to_one_gateway_that_keeps_the_request_uri(make: Make, key: str) -> None:
+def test_same_key_selects_same_gateway_and_keeps_request_uri(make: Make, key: str) -> None:
     members = {f"r{n}": {"uri": f"sip:192.0.2.{n}"} for n in range(10, 20)}
     kit = make(
         f'await request.relay_to("registrars", key={key})',
@@ -451,7 +451,7 @@ def test_one_key_goes_to_one_gateway_that_keeps_the_request_uri(make: Make, key:
     assert len({each.partition(" ")[0] for each in seen.values()}) > 1
 
 
-def test_a_request_of_a_gateway_is_known_by_its_address(make: Make) -> None:
+def test_request_from_gateway_is_identified_by_source_address(make: Make) -> None:
     kit = make("request.reply(200, request.gateway.name if request.gateway else 'stranger')")
     for source, name in (("192.0.2.51:9999", "south"), ("192.0.2.99:5060", "stranger")):
         (answer,) = kit.request("OPTIONS", "sip:example.com", source=source)
@@ -467,7 +467,7 @@ BEHIND = """
     """
 
 
-def test_within_a_call_it_goes_where_the_call_goes(make: Make) -> None:
+def test_in_dialog_request_follows_route_set(make: Make) -> None:
     kit = make(BEHIND, {"registrars": {"members": {"a": {"uri": "sip:192.0.2.50"}}}})
     invite = call(kit)
     (answer,) = kit.answer(invite, 200)
@@ -478,7 +478,7 @@ def test_within_a_call_it_goes_where_the_call_goes(make: Make) -> None:
 
 
 @pytest.mark.parametrize("limit", ["silence", "timeout"])
-def test_a_policy_hears_what_was_said_within_a_call(make: Make, limit: str) -> None:
+def test_result_reports_response_to_in_dialog_request(make: Make, limit: str) -> None:
     kit = make(
         f"""
         request.record_route()
@@ -498,7 +498,7 @@ def test_a_policy_hears_what_was_said_within_a_call(make: Make, limit: str) -> N
     ]
 
 
-def test_who_belongs_to_no_call_of_ours_is_told_so(kit: PolicyKit) -> None:
+def test_in_dialog_request_for_unknown_dialog_gets_481(kit: PolicyKit) -> None:
     (refused,) = kit.receive(
         """
         BYE sip:bob@example.com SIP/2.0
@@ -516,7 +516,7 @@ def test_who_belongs_to_no_call_of_ours_is_told_so(kit: PolicyKit) -> None:
 @pytest.mark.parametrize(
     ("name", "status"), [("media:2", 404), ("media", 500), ("radio:2", 500), ("carriers:2", 500)]
 )
-def test_a_group_that_its_table_has_not_is_empty(make: Make, name: str, status: int) -> None:
+def test_group_missing_from_its_table_is_empty(make: Make, name: str, status: int) -> None:
     kit = make(
         f'await request.relay_to("{name}")', {"media": {"table": "load_balancer"}, **CARRIERS}
     )

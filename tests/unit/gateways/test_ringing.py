@@ -1,4 +1,4 @@
-"""`ringing_within` and `next_after_183`: the next gateway for a call that does not ring in time."""
+"""Tests for `ringing_within` and `next_after_183`: failover on excessive post-dial delay."""
 
 from __future__ import annotations
 
@@ -41,9 +41,7 @@ def asked(sent: list[Sent]) -> list[tuple[str, str]]:
 
 
 @pytest.mark.parametrize("options", ["", ", silence=20"])
-def test_the_next_gateway_gets_a_call_that_does_not_ring_in_time(
-    tmp_path: Path, options: str
-) -> None:
+def test_call_that_does_not_ring_in_time_fails_over(tmp_path: Path, options: str) -> None:
     kit = kit_of(tmp_path, options)
     invite = call(kit)
     kit.answer(invite, 100)
@@ -55,7 +53,7 @@ def test_the_next_gateway_gets_a_call_that_does_not_ring_in_time(
     assert "'taken': 'south'" in kit.log[-1]
 
 
-def test_who_rings_goes_on_ringing(tmp_path: Path) -> None:
+def test_ringing_call_does_not_fail_over(tmp_path: Path) -> None:
     kit = kit_of(tmp_path)
     invite = call(kit)
     kit.answer(invite, 180)
@@ -65,7 +63,7 @@ def test_who_rings_goes_on_ringing(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("says_nothing", [False, True])
-def test_a_183_may_say_nothing(tmp_path: Path, says_nothing: bool) -> None:
+def test_183_counts_as_ringing_unless_next_after_183(tmp_path: Path, says_nothing: bool) -> None:
     kit = kit_of(tmp_path, next_after_183=says_nothing)
     kit.answer(call(kit), 183)
     went_on = [(NORTH, "CANCEL"), (SOUTH, "INVITE")]
@@ -73,7 +71,7 @@ def test_a_183_may_say_nothing(tmp_path: Path, says_nothing: bool) -> None:
 
 
 @pytest.mark.parametrize("says_nothing", [False, True])
-def test_a_failure_after_a_183_leads_on_if_that_says_nothing(
+def test_failure_after_183_fails_over_only_with_next_after_183(
     tmp_path: Path, says_nothing: bool
 ) -> None:
     kit = kit_of(tmp_path, next_after_183=says_nothing, ringing_within=0)
@@ -83,7 +81,7 @@ def test_a_failure_after_a_183_leads_on_if_that_says_nothing(
     assert ((SOUTH, "INVITE") in sent) == says_nothing
 
 
-def test_after_a_180_nobody_else_is_tried(tmp_path: Path) -> None:
+def test_no_failover_after_180(tmp_path: Path) -> None:
     kit = kit_of(tmp_path, next_after_183=True)
     invite = call(kit)
     kit.answer(invite, 183)
@@ -92,7 +90,7 @@ def test_after_a_180_nobody_else_is_tried(tmp_path: Path) -> None:
     assert (SOUTH, "INVITE") not in asked(kit.answer(invite, 503))
 
 
-def test_the_last_gateway_has_all_the_time(tmp_path: Path) -> None:
+def test_last_gateway_has_no_ringing_timeout(tmp_path: Path) -> None:
     kit = kit_of(tmp_path)
     kit.answer(call(kit), 100)
     last = kit.advance(6.2)[-1]
@@ -114,7 +112,7 @@ def test_the_last_gateway_has_all_the_time(tmp_path: Path) -> None:
         ({}, NUMBER, ", at_most=2", True),
     ],
 )
-def test_nobody_is_given_up_for_a_gateway_that_would_not_get_the_call(
+def test_attempt_is_cancelled_only_if_next_gateway_can_take_the_call(
     tmp_path: Path, south: dict[str, Any], number: str, options: str, goes_on: bool
 ) -> None:
     members = {"north": {"uri": "sip:192.0.2.50"}, "south": {"uri": "sip:192.0.2.51", "calls": 1}}
@@ -124,7 +122,7 @@ def test_nobody_is_given_up_for_a_gateway_that_would_not_get_the_call(
     assert asked(kit.advance(6.2)) == [(NORTH, "CANCEL"), (SOUTH, "INVITE")] * goes_on
 
 
-def test_other_calls_of_the_next_gateway_leave_its_resource_free(tmp_path: Path) -> None:
+def test_other_calls_on_next_gateway_do_not_occupy_its_resource(tmp_path: Path) -> None:
     kit = kit_of(tmp_path, ", resource='conf'")
     members = kit.world.worker.features[Gateways].sets["carriers"].members
     members[:] = [Gateway(each.entry._replace(resource="conf=1"), each.row) for each in members]
@@ -133,7 +131,7 @@ def test_other_calls_of_the_next_gateway_leave_its_resource_free(tmp_path: Path)
     assert asked(kit.advance(6.2)) == [(NORTH, "CANCEL"), (SOUTH, "INVITE")]
 
 
-def test_each_set_says_for_itself_what_a_183_means(tmp_path: Path) -> None:
+def test_next_after_183_is_per_gateway_set(tmp_path: Path) -> None:
     sets = {name: {"members": {name: {"uri": f"sip:192.0.2.5{name}"}}} for name in "01"}
     sets["0"] |= {"next_after_183": True}
     sets["1"]["members"]["2"] = {"uri": "sip:192.0.2.52", "priority": 2}
@@ -146,8 +144,8 @@ def test_each_set_says_for_itself_what_a_183_means(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("says_no", [True, False])
-def test_who_comes_next_has_a_time_of_its_own(tmp_path: Path, says_no: bool) -> None:
-    """Though the one before has not used up its own."""
+def test_ringing_timeout_restarts_for_next_gateway(tmp_path: Path, says_no: bool) -> None:
+    """This also applies if the previous gateway failed before its own timeout."""
     members = {f"g{at}": {"uri": f"sip:192.0.2.5{at}"} for at in range(3)}
     kit = kit_of(tmp_path, members=members)
     first = call(kit)
@@ -160,7 +158,7 @@ def test_who_comes_next_has_a_time_of_its_own(tmp_path: Path, says_no: bool) -> 
     assert went_on <= {*asked(kit.advance(0.5))}
 
 
-def test_a_gateway_that_lives_but_does_not_ring_is_not_tried_at_its_next_address(tmp_path):
+def test_ringing_timeout_skips_other_addresses_of_same_gateway(tmp_path):
     members = {"north": {"uri": "sip:north.example"}, "south": {"uri": "sip:192.0.2.51"}}
     kit = kit_of(tmp_path, members=members)
     kit.world.names = {b"north.example": (address(NORTH), address("192.0.2.60:5060"))}
@@ -168,7 +166,7 @@ def test_a_gateway_that_lives_but_does_not_ring_is_not_tried_at_its_next_address
     assert asked(kit.advance(6.2)) == [(NORTH, "CANCEL"), (SOUTH, "INVITE")]
 
 
-def test_a_login_gives_a_gateway_no_more_time(tmp_path: Path) -> None:
+def test_auth_challenge_does_not_restart_ringing_timeout(tmp_path: Path) -> None:
     north = {"uri": "sip:192.0.2.50", "username": "us", "password": "secret"}
     members = {"north": north, "south": {"uri": "sip:192.0.2.51"}}
     kit = kit_of(tmp_path, ", try_next={503}", members=members)
@@ -179,20 +177,20 @@ def test_a_login_gives_a_gateway_no_more_time(tmp_path: Path) -> None:
     assert asked(kit.advance(0.4)) == [(NORTH, "CANCEL"), (SOUTH, "INVITE")]
 
 
-def test_a_message_need_not_ring(tmp_path: Path) -> None:
+def test_ringing_timeout_does_not_apply_to_message(tmp_path: Path) -> None:
     kit = kit_of(tmp_path)
     (message,) = kit.request("MESSAGE", NUMBER)
     kit.answer(message, 100)
     assert SOUTH not in dict(asked(kit.advance(6.2)))
 
 
-def test_it_leads_on_whatever_statuses_do(tmp_path: Path) -> None:
+def test_ringing_timeout_fails_over_regardless_of_try_next(tmp_path: Path) -> None:
     kit = kit_of(tmp_path, options=", try_next={503}")
     kit.answer(call(kit), 100)
     assert (SOUTH, "INVITE") in asked(kit.advance(6.2))
 
 
-def test_a_gateway_that_is_slow_to_ring_is_not_down(tmp_path: Path) -> None:
+def test_ringing_timeout_does_not_mark_gateway_down(tmp_path: Path) -> None:
     kit = kit_of(tmp_path)
     for _ in range(4):
         invite = call(kit)
@@ -204,9 +202,7 @@ def test_a_gateway_that_is_slow_to_ring_is_not_down(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(("later_ms", "calls"), [(199, 1), (200, 0), (-1, 0)])
-def test_calls_are_counted_anew_after_a_while_or_when_the_clock_is_put_back(
-    tmp_path, later_ms, calls
-):
+def test_cached_call_count_expires_after_200_ms_or_clock_step_back(tmp_path, later_ms, calls):
     kit = kit_of(tmp_path)
     worker = kit.world.worker
     north = worker.features[Gateways].gateway("north")

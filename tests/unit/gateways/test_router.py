@@ -1,4 +1,4 @@
-"""Who is in which group, and carriers that a command has switched off."""
+"""Tests for prefix routing: user groups, carrier order and carriers disabled by command."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from proxy.gateways.routes import ALWAYS, BY_WEIGHT, Carrier, Router, Rule, orde
 
 
 @pytest.mark.parametrize("is_enabled", [False, True])
-def test_what_a_command_says_of_a_carrier_holds(is_enabled: bool) -> None:
+def test_command_overrides_carrier_state(is_enabled: bool) -> None:
     book = RouteBook.write(None, {(0, b"49"): b""}, 0, b"")
     rules = [Rule(1, 0, ALWAYS, "", [("gone", 1), ("#gone", 1), ("#c1", 1)])]
     gateways = {"gw1": Gateway(GatewayEntry("gw1", "sip:192.0.2.1"), 0)}
@@ -21,14 +21,14 @@ def test_what_a_command_says_of_a_carrier_holds(is_enabled: bool) -> None:
     assert bool(router.routes("4930", 0, random.random)) is is_enabled
 
 
-def test_a_user_may_be_in_the_group_0_of_one_domain_and_in_another_of_all() -> None:
+def test_domain_specific_group_0_overrides_group_for_all_domains() -> None:
     groups = {"bob@a.example": 0, "bob": 3}
     router = Router(RouteBook.write(None, {}, 0, b""), {}, {}, groups, lambda value: [])
     assert [router.group_of("bob", domain) for domain in ("a.example", "b.example")] == [0, 3]
 
 
 @pytest.mark.parametrize(("order", "names"), [("", ["a", "b"]), (BY_WEIGHT, ["b", "a"])])
-def test_a_carrier_has_an_order_of_its_own(order: str, names: list[str]) -> None:
+def test_carrier_has_its_own_gateway_order(order: str, names: list[str]) -> None:
     book, rule = RouteBook.write(None, {(0, b""): b""}, 0, b""), Rule(1, 0, ALWAYS, "", [("#c", 1)])
     gateways = {name: Gateway(GatewayEntry(name, "sip:192.0.2.1"), 0) for name in "ab"}
     carriers = {"c": Carrier(True, False, order, [("a", 1), ("b", 9)])}
@@ -36,24 +36,24 @@ def test_a_carrier_has_an_order_of_its_own(order: str, names: list[str]) -> None
     assert [each.name for each in router.routes("1", 0, lambda: 0.5).members] == names
 
 
-def test_the_longest_prefix_there_can_be_is_found_at_the_end_of_a_large_book() -> None:
+def test_maximum_length_prefix_is_found_at_end_of_large_route_table() -> None:
     longest = b"4" * LONGEST
     book = RouteBook.write(None, {(0, b"1"): bytes(1 << 20), (0, longest): b"last"}, 0, b"")
     assert [*book.matches(0, longest + b"4")] == [(longest, b"last")]
 
 
-def test_who_weighs_nothing_is_drawn_last() -> None:
+def test_zero_weight_is_ordered_last() -> None:
     assert ordered([("none", 0), ("some", 1)], BY_WEIGHT, lambda: 0.0) == ["some", "none"]
 
 
-def test_the_second_is_drawn_by_the_weights_of_those_who_are_left() -> None:
+def test_second_choice_is_drawn_by_remaining_weights() -> None:
     for first, names in ((0.79, ["a", "b", "c"]), (0.81, ["b", "a", "c"])):
         draws = iter([first, 0.4, 0.0])
         listed = [("a", 8), ("b", 1), ("c", 1)]
         assert ordered(listed, BY_WEIGHT, lambda draws=draws: next(draws)) == names
 
 
-def test_a_number_is_found_behind_any_number_of_plus_signs() -> None:
+def test_leading_plus_signs_are_ignored_in_lookup() -> None:
     book, rule = RouteBook.write(None, {(7, b"49"): b""}, 0, b""), Rule(1, 0, ALWAYS, "", [])
     router = Router(book, {}, {}, {}, lambda value: [rule])
     assert [router.rule_for("+" * many + "4930", 7) for many in (0, 1, 2_000)] == [("49", rule)] * 3

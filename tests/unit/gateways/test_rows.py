@@ -1,4 +1,4 @@
-"""OpenSIPS' and Kamailio's tables: what their rows say, and which make no sense."""
+"""Tests for reading OpenSIPS and Kamailio gateway tables, including invalid rows."""
 
 from __future__ import annotations
 
@@ -61,7 +61,7 @@ def one(table: str, row: dict[str, Any]) -> GatewayEntry:
     return members[0]
 
 
-def test_a_dispatcher_row_of_opensips() -> None:
+def test_opensips_dispatcher_row() -> None:
     entry = one("dispatcher", OPENSIPS)
     assert entry[:6] == ("ds7", "sip:192.0.2.60:5070", True, 3, -10, 0)
     assert (entry.socket, entry.attrs, entry.number) == ("192.0.2.1:5060", "x", 7)
@@ -71,7 +71,7 @@ def test_a_dispatcher_row_of_opensips() -> None:
     assert one("dispatcher", {**OPENSIPS, "state": 2}).enabled
 
 
-def test_a_dispatcher_row_of_kamailio() -> None:
+def test_kamailio_dispatcher_row() -> None:
     entry = one("dispatcher", KAMAILIO)
     assert entry[:6] == ("media1", "sip:192.0.2.61", True, 50, -12, 30)
     assert entry.socket == "192.0.2.1:5060"
@@ -88,7 +88,7 @@ def test_a_dispatcher_row_of_kamailio() -> None:
     ]
 
 
-# Of each table all columns that OpenSIPS reads, with two values that mean something else.
+# For each table, all columns that OpenSIPS reads, each with two values of different meaning.
 # fmt: off
 COLUMNS: dict[str, dict[str, tuple[Any, Any]]] = {
     "dispatcher": {
@@ -120,7 +120,7 @@ COLUMNS: dict[str, dict[str, tuple[Any, Any]]] = {
 @pytest.mark.parametrize(
     ("table", "column"), [(table, column) for table, row in COLUMNS.items() for column in row]
 )
-def test_every_column_says_something(table: str, column: str) -> None:
+def test_every_column_affects_the_result(table: str, column: str) -> None:
     row = {name: values[0] for name, values in COLUMNS[table].items()}
     other = row | {column: COLUMNS[table][column][1]}
     reader = Reader()
@@ -141,7 +141,7 @@ def test_every_column_says_something(table: str, column: str) -> None:
         ("dr_gateways", {"gwid": "a", "address": "sip:a"}, {"name": "a", "probing": ASKED_NEVER}),
     ],
 )
-def test_what_a_row_leaves_out_is_what_it_is_in_opensips(
+def test_omitted_columns_get_opensips_defaults(
     table: str, said: dict[str, str], found: dict[str, Any]
 ) -> None:
     made = METADATA.tables[table]
@@ -152,7 +152,7 @@ def test_what_a_row_leaves_out_is_what_it_is_in_opensips(
     assert one(table, dict(row)) == GatewayEntry(uri="sip:a", number=1, **found)
 
 
-def test_what_can_be_meant_in_one_way_only_is_taken() -> None:
+def test_sloppy_but_unambiguous_values_are_accepted() -> None:
     assert one("dr_gateways", {**GATEWAY, "address": "<sip:192.0.2.70>"}).uri == "sip:192.0.2.70"
     row = {**GATEWAY, "gwid": "X" * GATEWAY_NAME_BYTES, "pri_prefix": 0, "strip": " +2 "}
     entry = one("dr_gateways", row)
@@ -170,13 +170,13 @@ def test_what_can_be_meant_in_one_way_only_is_taken() -> None:
     assert {at: [each.number for each in sets[at]] for at in sets} == {0: [2], 1: [1, 3]}
 
 
-def test_a_gateway_that_opensips_was_asking_is_not_switched_off() -> None:
-    """Its state 2 says so; 1 is what an operator has set."""
+def test_gateway_in_opensips_probing_state_stays_enabled() -> None:
+    """State 2 means probing; state 1 means disabled by an operator."""
     rows = [{**GATEWAY, "state": state} for state in (0, 1, 2)]
     assert [one("dr_gateways", row).enabled for row in rows] == [True, False, True]
 
 
-def test_a_load_balancer_row_carries_what_its_scarcest_resource_does() -> None:
+def test_load_balancer_capacity_is_that_of_scarcest_resource() -> None:
     said = {"resource": "transc= 100; ;conf=32;pstn=30;", "number": 13, "probing": ASKED_ALWAYS}
     row = {"id": 13, "group_id": 2, "dst_uri": "sip:192.0.2.5", "resources": said["resource"]}
     assert one("load_balancer", row) == GatewayEntry("lb13", "sip:192.0.2.5", calls=30, **said)
@@ -210,7 +210,9 @@ def test_a_load_balancer_row_carries_what_its_scarcest_resource_does() -> None:
         ("dr_gateways", {**GATEWAY, "id": 7, "gwid": "b", "socket": "udp:eth0"}, "is no address"),
     ],
 )
-def test_a_mistake_names_its_row_and_the_rest_holds(table: str, row: Any, reason: str) -> None:
+def test_invalid_row_is_reported_and_other_rows_are_loaded(
+    table: str, row: Any, reason: str
+) -> None:
     reader = Reader(LISTENERS)
     good = {"dispatcher": KAMAILIO, "load_balancer": {"id": 1, "dst_uri": "a", "resources": "a=1"}}
     found = reader.groups(table, [good.get(table, GATEWAY), row])
@@ -220,7 +222,7 @@ def test_a_mistake_names_its_row_and_the_rest_holds(table: str, row: Any, reason
     assert reason in mistake.reason
 
 
-def test_a_gateway_that_another_node_calls_by_its_own_socket_is_called_by_ours():
+def test_socket_of_another_node_falls_back_to_default_listener():
     reader = Reader(LISTENERS)
     ((entry,),) = reader.groups("dr_gateways", [{**GATEWAY, "socket": "udp:192.0.2.7"}]).values()
     assert entry.socket == ""
@@ -235,18 +237,18 @@ def test_a_gateway_that_another_node_calls_by_its_own_socket_is_called_by_ours()
         ("udp:192.0.2.1:5060", "192.0.2.1:5060"),
         ("UDP:192.0.2.1", "192.0.2.1:5060"),
         ("192.0.2.1", "192.0.2.1:5060"),
-        ("udp:192.0.2.2", "192.0.2.2:5070"),  # the only one there
+        ("udp:192.0.2.2", "192.0.2.2:5070"),  # the only listener on that address
         ("udp:[2001:db8::1]", "[2001:db8::1]:5060"),
         ("tls:192.0.2.1", "192.0.2.1:5061;transport=tls"),
         ("tcp:192.0.2.1", "192.0.2.1:5060;transport=tcp"),
         ("", ""),
     ],
 )
-def test_a_socket_means_one_of_our_listeners(socket: str, listener: str) -> None:
+def test_socket_column_resolves_to_a_listener(socket: str, listener: str) -> None:
     assert socket_in(socket, LISTENERS) == listener
 
 
-def test_a_port_that_is_not_ours_means_no_other() -> None:
+def test_socket_with_unknown_port_is_rejected() -> None:
     with pytest.raises(ValueError, match="none of"):
         socket_in("udp:192.0.2.2:5060", LISTENERS)
 
@@ -265,7 +267,7 @@ def test_a_port_that_is_not_ours_means_no_other() -> None:
         (None, ""),
     ],
 )
-def test_digits_as_people_write_them(written: str | None, digits: str) -> None:
+def test_formatted_prefix_is_normalised_to_digits(written: str | None, digits: str) -> None:
     assert prefix_in({"prefix": written}, "prefix") == digits
 
 
@@ -280,7 +282,7 @@ def test_each_of_many_rules_is_found() -> None:
 
 
 @pytest.mark.parametrize("written", ["+44 (0)20", "33.0", "4.93E+10", "33;34", "ü", "a,b"])
-def test_a_prefix_that_may_mean_more_than_one_thing_is_refused(written: str) -> None:
+def test_ambiguous_prefix_is_rejected(written: str) -> None:
     with pytest.raises(ValueError, match="write digits alone"):
         prefix_in({"prefix": written}, "prefix")
 
@@ -296,7 +298,7 @@ def router(rules: list[dict[str, Any]], carriers: list[dict[str, Any]] | None = 
     domains = {"bob": "A.Example.", "carol": ""}
     users = reader.users(
         [{"username": name, "domain": domain, "groupid": 3} for name, domain in domains.items()]
-        + [{"username": "bob", "groupid": "4,5"}]  # which of them?
+        + [{"username": "bob", "groupid": "4,5"}]  # ambiguous group
     )
     return Router(book, gateways, found, users, rules_from)
 
@@ -305,7 +307,7 @@ def way(found: Router, number: str, group: int = 0) -> list[str]:
     return [each.name for each in found.routes(number, group, random.random).members]
 
 
-def test_the_longest_prefix_that_holds_now_decides() -> None:
+def test_longest_currently_active_prefix_wins() -> None:
     found = router(
         [
             {"prefix": "", "gwlist": "gw3"},
@@ -328,12 +330,12 @@ def test_the_longest_prefix_that_holds_now_decides() -> None:
     assert [found.group_of("carol", domain) for domain in asked] == [3, 3, 3]
 
 
-def test_a_prefix_with_a_plus_is_longer_than_the_same_without() -> None:
+def test_prefix_with_plus_takes_precedence_over_same_digits() -> None:
     found = router([{"prefix": "+49", "gwlist": "gw1"}, {"prefix": "49", "gwlist": "gw2"}])
     assert [way(found, number) for number in ("+4930", "4930")] == [["gw1"], ["gw2"]]
 
 
-def test_each_time_holds_or_not() -> None:
+def test_each_time_recurrence_is_evaluated_separately() -> None:
     times = [{"prefix": f"{n}", "gwlist": "gw1", "timerec": f"203{n}0101T000000"} for n in range(3)]
     times.insert(2, {**times[1], "prefix": "3"})
     found = router(times)
@@ -341,7 +343,7 @@ def test_each_time_holds_or_not() -> None:
     assert [way(found, f"{n}") for n in range(4)] == [["gw1"], [], ["gw1"], []]
 
 
-def test_a_carrier_is_a_list_of_gateways() -> None:
+def test_carrier_expands_to_its_gateway_list() -> None:
     carriers = [
         {"id": 1, "carrierid": "c1", "gwlist": "gw2,gw3", "flags": 1, "sort_alg": "N", "state": 0},
         {"id": 2, "carrierid": "c2", "gwlist": "gw3", "flags": 0, "sort_alg": "N", "state": 1},
@@ -351,8 +353,8 @@ def test_a_carrier_is_a_list_of_gateways() -> None:
     assert way(found, "12") == ["gw2", "gw1"]
 
 
-def test_a_list_loses_only_the_gateways_that_have_gone() -> None:
-    reader = Reader(names=["gw9"])  # of another table
+def test_gwlist_drops_only_unknown_gateways() -> None:
+    reader = Reader(names=["gw9"])  # defined in another table
     carriers = [{"id": 4, "carrierid": "c1", "gwlist": "gw9, gw2"}]
     found = reader.carriers(carriers, {"gw1", "gw2"})
     assert (found["c1"].listed, found["c1"].order) == ([("gw2", 1)], "N")
@@ -387,17 +389,17 @@ def test_a_list_loses_only_the_gateways_that_have_gone() -> None:
     ]
 
 
-def test_each_group_of_a_rule_has_all_its_rules_by_priority() -> None:
+def test_rule_with_several_groups_is_sorted_by_priority_in_each() -> None:
     rows = [{"ruleid": n, "priority": n, "groupid": "1,2,3", "gwlist": "gw1"} for n in range(4)]
     rules = Reader().rules(rows, {"gw1"}, ())
     found = {key: [rule.priority for rule in rules_from(text)] for key, text in rules.items()}
     assert found == {(group, b""): [3, 2, 1, 0] for group in (1, 2, 3)}
 
 
-def test_gateways_that_do_not_fit_are_named() -> None:
+def test_gateways_beyond_capacity_are_reported() -> None:
     reader = Reader(names=["north", "#saver"])
     rows = [{**GATEWAY, "id": number, "gwid": f"gw{number}"} for number in range(GATEWAYS)]
-    rows.append({**GATEWAY, "id": GATEWAYS, "gwid": "north"})  # which has its place
+    rows.append({**GATEWAY, "id": GATEWAYS, "gwid": "north"})  # this name already has a slot
     (members,) = reader.groups("dr_gateways", rows).values()
     assert len(members) == GATEWAYS - 1
     assert reader.mistakes == [
@@ -406,7 +408,7 @@ def test_gateways_that_do_not_fit_are_named() -> None:
     ]
 
 
-def test_an_account_of_registrant_has_all_that_its_row_says() -> None:
+def test_registrant_row_is_read_completely() -> None:
     row = {
         "id": 4,
         "registrar": "sip:provider.example",
@@ -445,7 +447,7 @@ def test_an_account_of_registrant_has_all_that_its_row_says() -> None:
 
 
 @pytest.mark.parametrize("order", [("trunk", "logins"), ("logins", "trunk")])
-def test_a_login_of_any_section_is_for_the_gateway_of_a_table(order: tuple[str, str]) -> None:
+def test_credentials_from_any_section_apply_to_table_gateway(order: tuple[str, str]) -> None:
     entry = one("dr_gateways", GATEWAY)
     account = {"uri": "sip:192.0.2.9", "username": "us", "register_seconds": 60}
     sets = {
@@ -460,12 +462,12 @@ def test_a_login_of_any_section_is_for_the_gateway_of_a_table(order: tuple[str, 
     assert (found.uri, found.prefix, found.strip) == (entry.uri, entry.prefix, entry.strip)
 
 
-def test_every_setting_of_a_gateway_reaches_its_record() -> None:
+def test_every_gateway_setting_has_an_entry_field() -> None:
     others = GatewaySettings.model_fields.keys() - {*GatewayEntry._fields}
-    assert others == {"listener", "register_seconds"}  # there `socket` and `register`
+    assert others == {"listener", "register_seconds"}  # named `socket` and `register` in the entry
 
 
-def test_a_worker_has_each_setting_of_a_gateway_that_it_needs() -> None:
+def test_gateway_object_copies_settings_from_its_entry() -> None:
     texts = {name: name for name, default in GatewayEntry._field_defaults.items() if default == ""}
     numbers = {"weight": 2, "priority": 3, "calls": 4, "per_second": 5, "strip": 6}
     entry = GatewayEntry("north", "sip:192.0.2.1", **texts, **numbers)
@@ -476,14 +478,14 @@ def test_a_worker_has_each_setting_of_a_gateway_that_it_needs() -> None:
         assert (found.decode() if isinstance(found, bytes) else found) == said
 
 
-def test_gateways_of_dispatcher_stand_in_the_order_of_their_priorities() -> None:
+def test_dispatcher_gateways_are_ordered_by_priority() -> None:
     rows = [one("dispatcher", {**OPENSIPS, "id": at, "priority": at}).row for at in (2, 9, 5)]
     sets = {"trunk": GatewaySetSettings(table="dispatcher")}
     group = groups_of(sets, {"groups": {"trunk": {"1": rows}}})["trunk:1"]
     assert [member.name for member in group.members] == ["ds9", "ds5", "ds2"]
 
 
-def test_the_rows_of_media_engines() -> None:
+def test_media_relay_rows() -> None:
     reader = Reader()
     rows = [
         {"id": 1, "socket": "udp:192.0.2.7:2223 udp:192.0.2.8=2", "set_id": 0},
@@ -505,7 +507,7 @@ def test_the_rows_of_media_engines() -> None:
     assert len(reader.engines([rows[1], *[rows[0]] * ENGINES])) == ENGINES - 1, "not half a row"
 
 
-def test_an_empty_table_is_a_set_of_nobody():
+def test_empty_table_yields_empty_gateway_set():
     sets = {"a": GatewaySetSettings(table="dr_gateways")}
     assert groups_of(sets, {"groups": {}})["a"].members == []
     assert groups_of(sets, {}) == {}, "it has not been read yet"

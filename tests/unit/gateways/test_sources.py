@@ -1,4 +1,4 @@
-"""Which gateway sends from an address, as the DNS has it now."""
+"""Tests for identifying a gateway by source address, using current DNS results."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ SETS = {
 
 
 class Node:
-    """A worker that looks again and again where its gateways are."""
+    """A worker that periodically resolves the addresses of its gateways."""
 
     def __init__(self, folder: Path) -> None:
         self.here = world(folder)
@@ -67,7 +67,7 @@ class Node:
         self.worker.features[Gateways] = gateways_from(source, self.table)
 
     def known(self) -> list[str]:
-        """Who sends from the two addresses, half a minute later."""
+        """Advance 31 s and return the gateway names for the two test addresses ("" if none)."""
         self.here.now += 31
         self.here.tell_time()
         self.addresses.look()
@@ -75,7 +75,7 @@ class Node:
         return [each.name if each else "" for each in found]
 
 
-def test_a_full_table_costs_nobody_but_who_has_no_room(tmp_path):
+def test_full_table_drops_only_gateways_that_do_not_fit(tmp_path):
     node = Node(tmp_path)
     node.table = GatewayTable.create(None, 1)
     node.table.claim(b"south", int(time.time()))
@@ -91,7 +91,7 @@ def test_a_full_table_costs_nobody_but_who_has_no_room(tmp_path):
     assert [bool(router.routes(number, 0, random.random)) for number in "12"] == [True, False]
 
 
-def test_an_operator_has_the_last_word_on_a_carrier(tmp_path):
+def test_operator_command_overrides_carrier_state_in_table(tmp_path):
     node = Node(tmp_path)
     book = RouteBook.write(None, {(0, b"1"): b'[[1, 0, -1, "N", [["#c", 1]]]]'}, 0, b"")
     members = node.worker.features[Gateways].sets["carriers"].members
@@ -102,12 +102,12 @@ def test_an_operator_has_the_last_word_on_a_carrier(tmp_path):
         assert bool(router.routes("1", 0, random.random)) != in_table
 
 
-def test_an_address_that_has_left_a_name_is_trusted_no_longer(tmp_path):
+def test_address_removed_from_dns_is_no_longer_trusted(tmp_path):
     node = Node(tmp_path)
     assert node.known() == ["north", ""]
     node.told = Located((MOVED,))
     assert node.known() == ["", "north"]
-    for failure in (SILENT, FULL):  # nobody can tell
+    for failure in (SILENT, FULL):  # inconclusive DNS results
         node.told = Located((), failure)
         assert node.known() == ["", "north"]
     node.reload()
@@ -119,7 +119,7 @@ def test_an_address_that_has_left_a_name_is_trusted_no_longer(tmp_path):
     assert south.name == "south"
 
 
-def test_a_name_is_asked_for_now_and_then_and_may_have_several_addresses(tmp_path):
+def test_name_is_resolved_periodically_and_may_have_several_addresses(tmp_path):
     node, asked = Node(tmp_path), []
     node.told = Located((NORTH, MOVED))
     assert node.known() == ["north", "north"]
@@ -131,7 +131,7 @@ def test_a_name_is_asked_for_now_and_then_and_may_have_several_addresses(tmp_pat
     assert asked == [(b"north.example.net", 5071, b"udp")] * 2
 
 
-def test_many_names_are_asked_for_a_hundred_at_a_time(tmp_path):
+def test_names_are_resolved_in_batches_of_100(tmp_path):
     node, asked = Node(tmp_path), []
     members = [Gateway(GatewayEntry(f"{n}", f"sip:g{n}.example.net"), 0) for n in range(130)]
     node.worker.features[Gateways].sets = {"many": GatewaySet(members, 0)}
@@ -144,7 +144,7 @@ def test_many_names_are_asked_for_a_hundred_at_a_time(tmp_path):
     assert asked[130:] == [b"north.example.net"], "and for those of earlier gateways no longer"
 
 
-def test_of_several_at_one_address_our_listener_counts_then_the_port():
+def test_gateways_at_one_address_are_matched_by_listener_then_port():
     ports = {"usual": (5060, ""), "other": (5080, ""), "ours": (5080, "10.0.0.5:5060")}
     ports["second"] = (5090, "10.0.0.5:5060")
     sources = GatewaySources()
@@ -167,7 +167,7 @@ def test_of_several_at_one_address_our_listener_counts_then_the_port():
     assert found(5060, b"") == ""
 
 
-def test_who_leaves_an_address_leaves_it_to_the_others_there():
+def test_moving_a_gateway_keeps_others_at_its_old_address():
     one, other = (Gateway(GatewayEntry(name, ""), 0) for name in ("one", "other"))
     sources = GatewaySources()
     for gateway in (one, other, one):
@@ -177,7 +177,7 @@ def test_who_leaves_an_address_leaves_it_to_the_others_there():
     assert [sources.find(at, b"") for at in (NORTH, MOVED)] == [other, one]
 
 
-def test_a_reload_that_leaves_the_gateways_keeps_what_was_made_of_them():
+def test_reload_with_unchanged_gateways_does_not_rebuild_them():
     table = GatewayTable.create(None, 8)
     source = GatewaySource(Path(), table)
     members = {"north": {"uri": "sip:192.0.2.50"}, "south": {"uri": "sip:192.0.2.60"}}
@@ -191,7 +191,7 @@ def test_a_reload_that_leaves_the_gateways_keeps_what_was_made_of_them():
     assert look(["south", "north"]), "the order decides who is first"
 
 
-def test_each_book_is_new_once_and_only_when_it_can_be_read(tmp_path):
+def test_new_route_snapshot_is_loaded_once_and_only_when_readable(tmp_path):
     table = SimpleNamespace(generation=0)
     source = GatewaySource(tmp_path, table)
     assert source.look(SETS)
@@ -206,7 +206,7 @@ def test_each_book_is_new_once_and_only_when_it_can_be_read(tmp_path):
     assert (source.look(SETS), source.read) == (True, {"users": {}}), "it is tried again"
 
 
-def test_a_gateway_in_several_sets_is_one_and_is_called_as_each_set_says():
+def test_gateway_in_several_sets_is_shared_but_uses_options_of_each():
     table = GatewayTable.create(None, 8)
     source = GatewaySource(Path(), table)
     kept = SETS["carriers"].model_copy(update={"keep_uri": True})
@@ -220,7 +220,7 @@ def test_a_gateway_in_several_sets_is_one_and_is_called_as_each_set_says():
     assert gateways_from(source, table, float).uniform is float
 
 
-def test_a_registrar_that_is_named_comes_before_the_domain_of_the_account():
+def test_explicit_registrar_overrides_account_domain():
     said = {"uri": "sip:192.0.2.1", "username": "us@carrier.example", "registrar": "sip:r.example"}
     source = GatewaySource(Path(), GatewayTable.create(None, 8))
     source.look({"a": GatewaySetSettings.model_validate({"members": {"north": said}})})
@@ -228,7 +228,7 @@ def test_a_registrar_that_is_named_comes_before_the_domain_of_the_account():
 
 
 @pytest.mark.parametrize("name", ["south", "#south"])
-def test_who_is_switched_off_where_it_is_described_is_so_in_a_row_that_nobody_takes(name):
+def test_entry_disabled_in_config_is_disabled_in_reused_table_row(name):
     table = GatewayTable.create(None, 1)
     table.claim(b"gone", 1)
     source = GatewaySource(Path(), table)

@@ -1,4 +1,4 @@
-"""The counter columns and their names belong together."""
+"""Consistency of the counter columns and their names."""
 
 from __future__ import annotations
 
@@ -23,13 +23,13 @@ def plain(text: str) -> str:
     return text.replace("-", "_").replace(":", "_").upper()
 
 
-def test_every_column_is_there_once():
+def test_counter_columns_are_unique():
     assert sorted(columns().values()) == list(counters.BY_NAME.values())
     assert len(counters.BY_NAME) == len(set(counters.BY_NAME.values())) == counters.COUNT
 
 
-def test_a_released_column_stays():
-    """Processes of the released version count in them while this one takes over."""
+def test_released_columns_do_not_move():
+    """Processes of the released version keep counting in them during an upgrade."""
     assert (measures.RECEIVED_METHOD, measures.END) == (256, 1_576)
     assert counters.BY_NAME["core:rcv_requests"] == 0
     assert counters.BY_NAME["sipherd:upgrades_failed"] == 162
@@ -38,8 +38,8 @@ def test_a_released_column_stays():
     assert [*measures.STEPS_US] == [*steps, 250_000, 500_000, 1_000_000]
 
 
-def test_what_a_process_has_just_now_goes_with_it():
-    """Others are sums, which outlive it."""
+def test_gauges_are_exactly_the_per_process_current_values():
+    """All other columns are totals, which outlive the process."""
     loads = {f"load:load{minutes}{of}" for minutes in ("", "1m", "10m") for of in ("", "-all")}
     others = {"tm:inuse_transactions", "shmem:max_used_size", "sipherd:streams_open"}
     others |= {"sipherd:certificate_days_left", "sipherd:webhook_waiting"}
@@ -54,7 +54,7 @@ def test_each_constant_is_named_like_its_column():
         assert plain(name) in {plain(rest), plain(f"{group}:{rest}")}
 
 
-def test_status_classes_find_their_columns():
+def test_status_classes_map_to_their_columns():
     assert counters.NAMES[counters.SL_CLASS_REPLIES + 1] == "sl:1xx_replies"
     assert counters.NAMES[counters.SL_CLASS_REPLIES + 6] == "sl:6xx_replies"
     assert counters.NAMES[counters.TM_CLASS_TRANSACTIONS + 2] == "tm:2xx_transactions"
@@ -62,7 +62,7 @@ def test_status_classes_find_their_columns():
 
 
 def test_every_counter_is_counted_somewhere():
-    """Of a status class or a reason, others are reached from the first, or by name."""
+    """Per-class and per-reason counters are addressed by offset or by name."""
     root = Path(__file__).resolve().parents[3]
     sources = [*root.glob("proxy/**/*.py"), *root.glob("workers/**/*.py")]
     text = "\n".join(path.read_text() for path in sources if path.name != "counters.py")

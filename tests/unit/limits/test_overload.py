@@ -1,4 +1,4 @@
-"""The shedder: what it never turns away, in which order it does, and that it comes to rest."""
+"""Load shedding: what is never rejected, the order of rejection, and convergence."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def shedder(**rules: float) -> Shedder:
 
 
 def pressed(delays: list[float], offered: dict[int, int]) -> Shedder:
-    """A shedder that has lived through these delays, with so much of each kind in each turn."""
+    """Return a shedder that has observed `delays`, with `offered` requests per iteration."""
     found = shedder()
     for number, delay in enumerate(delays):
         for kind, count in offered.items():
@@ -51,7 +51,7 @@ def pressed(delays: list[float], offered: dict[int, int]) -> Shedder:
 
 
 class Queue:
-    """A worker with one queue, in seconds of work: `load` is offered, 1 is done."""
+    """A simulated worker queue, in seconds of work: `load` is offered and 1 is served."""
 
     def __init__(self, found: Shedder) -> None:
         self.shedder = found
@@ -60,7 +60,7 @@ class Queue:
         self.number = 0
 
     def run(self, seconds: float, load: float, kind: int = INVITE) -> list[float]:
-        """The delays of so many seconds."""
+        """Simulate `seconds` of load and return the delay of each iteration."""
         delays = []
         for _ in range(round(seconds / TURN)):
             self.now += TURN
@@ -75,15 +75,15 @@ class Queue:
 
 
 @given(DELAYS, DRAWS, st.booleans())
-def test_what_is_established_is_never_turned_away(delays, drawn, late):
+def test_established_traffic_is_never_shed(delays, drawn, late):
     found = pressed(delays, {INVITE: 3, OPTIONS: 1})
     found.late = late
     assert found.verdict(ESTABLISHED, drawn) == ADMIT
-    assert found.verdict(KINDS, drawn) == ADMIT  # nor what nobody has a name for
+    assert found.verdict(KINDS, drawn) == ADMIT  # nor is an unknown kind
 
 
 @given(DELAYS, st.dictionaries(st.sampled_from(ORDER), st.integers(0, 5)))
-def test_the_less_important_goes_first(delays, offered):
+def test_less_important_requests_are_shed_first(delays, offered):
     found = pressed(delays, offered)
     assert 0 <= found.pressure <= 1
     assert found.threshold(OPTIONS) >= found.threshold(INVITE) >= found.threshold(REFRESH) >= 0
@@ -94,13 +94,13 @@ def test_the_less_important_goes_first(delays, offered):
 
 
 @given(st.lists(st.floats(0, 1), min_size=60, max_size=60), st.floats(0, 0.5))
-def test_longer_queues_turn_away_more(delays, more):
+def test_longer_queues_shed_more(delays, more):
     less = pressed(sorted(delays), {INVITE: 1})
     longer = pressed([delay + more for delay in sorted(delays)], {INVITE: 1})
     assert longer.pressure >= less.pressure - 1e-9
 
 
-def test_the_utmost_is_that_everything_new_goes():
+def test_maximum_pressure_sheds_all_new_requests():
     found = pressed([10.0] * 200, dict.fromkeys(ORDER, 1))
     assert found.pressure == 1
     assert {found.threshold(kind) for kind in ORDER} == {65_536}
@@ -108,7 +108,7 @@ def test_the_utmost_is_that_everything_new_goes():
     assert found.active, "also in a turn that has nothing to do"
 
 
-def test_without_a_standing_queue_nothing_goes():
+def test_nothing_is_shed_without_a_standing_queue():
     found = shedder()
     for number in range(1_000):
         standing = 1.0 if number % 10 else 0.0  # bursts that are over within a tenth of a second
@@ -119,9 +119,9 @@ def test_without_a_standing_queue_nothing_goes():
         assert found.active == is_active, "but what nobody waits for any more"
 
 
-def test_the_pressure_follows_the_delay_and_its_change_and_eases_without_a_queue():
+def test_pressure_follows_the_delay_and_its_change_and_then_decays():
     found = shedder(target=0.01)
-    rise = 1.25 * 0.02  # in a tenth of a second with 20 ms too much
+    rise = 1.25 * 0.02  # per 0.1 s at 20 ms above the target
     first = rise + 5 * (0.03 - 0.008)
     left = first + 2 * rise - 1.25 * 0.01 - 5 * 0.03
     course = [
@@ -134,17 +134,17 @@ def test_the_pressure_follows_the_delay_and_its_change_and_eases_without_a_queue
         assert (found.pressure, found.active) == (pytest.approx(pressure), is_active)
 
 
-def test_twice_the_capacity_is_brought_down_and_held():
+def test_double_load_is_shed_to_a_steady_delay():
     queue = Queue(shedder())
     assert max(queue.run(3, 0.95)) < 0.02
     assert max(queue.run(3, 2.0)) < 0.3
     steady = queue.run(10, 2.0)
-    assert 0 < min(steady)  # always at work
+    assert 0 < min(steady)  # never idle
     assert max(steady) < 0.05
     assert 0.4 < queue.shedder.pressure < 0.6
 
 
-def test_calm_comes_back_within_seconds():
+def test_shedding_stops_within_seconds_after_overload():
     queue = Queue(shedder())
     queue.run(10, 5.0)
     assert queue.shedder.pressure > 0.7
@@ -155,7 +155,7 @@ def test_calm_comes_back_within_seconds():
     assert all(queue.shedder.threshold(kind) == 0 for kind in ORDER)
 
 
-def test_a_retransmission_has_the_fate_of_its_original():
+def test_retransmission_gets_the_same_verdict_as_the_original():
     first, second = REQUEST % (1, 1), REQUEST % (2, 2)
     assert draw(first, 7) == draw(bytes(bytearray(first)), 7)
     assert draw(first, 7) != draw(second, 7)
@@ -171,19 +171,19 @@ def test_draws_are_spread_evenly():
     assert 850 < below < 1_150
 
 
-def test_refusals_have_a_budget():
+def test_rejection_responses_are_rate_limited():
     found = shedder(answers=100.0)
     queue = Queue(found)
     queue.run(2, 3.0)
     said = [found.verdict(INVITE, draw(b"%064d" % n, 1)) for n in range(10_000)]
-    # 2,000 requests a second of which two thirds go, and 100 of them are told
+    # Of 2,000 requests per second two thirds are shed, and 100 of those get a response.
     assert 0.04 < said.count(REFUSE) / (10_000 - said.count(ADMIT)) < 0.16
     assert said.count(DROP) > 4_000
 
 
-def test_what_the_kernel_dropped_was_turned_away_too():
+def test_kernel_drops_count_as_shed_requests():
     found = shedder(answers=100.0)
-    for number, silent in enumerate((0.45, 0.675, 0.7875), 1):  # 90 of 100, little by little
+    for number, silent in enumerate((0.45, 0.675, 0.7875), 1):  # converges to 90 of 100
         found.unread(30)
         found.unread(70)
         found.observe(0.1, 0.1, number * 0.1)
@@ -196,13 +196,13 @@ def test_what_the_kernel_dropped_was_turned_away_too():
     assert found.silent == pytest.approx(6 / 16 / 2)
 
 
-def test_under_pressure_what_has_waited_for_long_goes_first():
+def test_under_pressure_the_oldest_requests_are_shed_first():
     found = shedder(target=0.01, stale=0.5)
     found.date(0.2, 0.2, 10**12)
-    assert found.aged_before_ns == 0  # no pressure yet: a worker may just have begun
+    assert found.aged_before_ns == 0  # no pressure yet; the worker may have just started
     found.pressure = 0.1
     found.date(0.2, 0.0, 10**12)
-    assert found.aged_before_ns == 0  # a burst, that one turn has emptied
+    assert found.aged_before_ns == 0  # a burst that one iteration has drained
     found.date(0.2, 0.2, 10**12)
     assert found.aged_before_ns == 10**12 - 50_000_000
     assert found.late_before_ns == 0
@@ -212,7 +212,7 @@ def test_under_pressure_what_has_waited_for_long_goes_first():
         fates.append(found.verdict(INVITE, 0xFFFFFFFF))
         assert found.verdict(ESTABLISHED, 0xFFFFFFFF) == ADMIT
     assert fates == [ADMIT, ADMIT, REFUSE, REFUSE]
-    found.note_age(0)  # nobody knows
+    found.note_age(0)  # unknown arrival time
     assert found.verdict(INVITE, 0xFFFFFFFF) == ADMIT
     found.date(0.6, 0.6, 10**12)
     for age_ms, fate in ((450, REFUSE), (550, DROP)):
@@ -225,7 +225,7 @@ def test_under_pressure_what_has_waited_for_long_goes_first():
 
 
 def test_a_long_pause_counts_as_a_short_one():
-    """The worker may have stood still itself."""
+    """The worker itself may have been stalled."""
     pressures = []
     for pause in (0.2, 60.0):
         found = shedder()
@@ -236,15 +236,15 @@ def test_a_long_pause_counts_as_a_short_one():
     assert pressures[1] == pytest.approx(pressures[0])
 
 
-def test_one_long_interval_is_no_standing_queue():
+def test_one_long_interval_is_not_a_standing_queue():
     found = shedder()
     for number, standing in enumerate((0.0, 0.1, 0.0)):
         found.observe(standing, standing, 1.0 + number * 0.06)
         assert found.pressure == 0
 
 
-def test_phones_that_are_registered_stay_so_for_longest():
-    """Half of the work has to go: all keep-alives, then others by what they cost."""
+def test_registration_refreshes_are_shed_last():
+    """To shed half of the work, all keepalives go first, then other requests by cost."""
     found = shedder()
     for number in range(200):
         for kind in (*ORDER, REFRESH):
@@ -258,7 +258,7 @@ def test_phones_that_are_registered_stay_so_for_longest():
     assert found.threshold(REFRESH) == 0
 
 
-def test_what_came_long_ago_says_nothing_of_who_has_to_go():
+def test_old_traffic_does_not_affect_the_thresholds():
     found = shedder()
     for _ in range(1_000):
         found.verdict(OPTIONS, 0xFFFFFFFF)
@@ -269,7 +269,7 @@ def test_what_came_long_ago_says_nothing_of_who_has_to_go():
     assert abs(found.threshold(INVITE) - 65_536 * 0.46) < 655
 
 
-def test_other_rules_hold_at_once():
+def test_new_rules_take_effect_at_once():
     found = shedder(target=0.02)
     other = OverloadRules(1.0, 2.0, 3.0, 4)
     found.use_rules(other)
@@ -285,7 +285,7 @@ def test_other_rules_hold_at_once():
 LOADS = st.floats(0, 1)
 
 
-def test_ten_percent_too_much_drops_two_and_a_half_more_each_second():
+def test_ten_percent_overload_adds_2_5_percent_drop_rate_per_second():
     course, rates = Course(), []
     for _ in range(4):
         rate, course = step(Gains(), 0.5, 0.6, course)
@@ -293,22 +293,22 @@ def test_ten_percent_too_much_drops_two_and_a_half_more_each_second():
     assert rates == [250, 500, 750, 1000]
 
 
-def test_a_load_below_the_target_drops_nothing_and_saves_nothing_up():
-    course = Course(-0.01)  # there was a little too much before
+def test_load_below_the_target_drops_nothing_and_causes_no_windup():
+    course = Course(-0.01)  # left from a slight earlier overload
     for _ in range(1000):
         rate, course = step(Gains(), 0.9, 0.1, course)
         assert rate == 0
     assert step(Gains(), 0.5, 1.0, course)[0] == 1250
 
 
-def test_the_second_gain_is_that_of_the_error_and_the_third_that_of_its_change():
+def test_second_gain_is_proportional_and_third_is_derivative():
     assert step(Gains(0.0, -50.0, 0.0), 0.5, 0.7, Course(-0.3, -0.1))[0] == 1_000
     gains = Gains(0.0, 0.0, -100.0)
     rate, course = step(gains, 0.5, 0.6, Course())
     assert (rate, step(gains, 0.5, 0.6, course)[0]) == (1_000, 0)
 
 
-def test_it_recovers_from_refusing_everything_at_once():
+def test_controller_recovers_at_once_from_dropping_everything():
     course = Course()
     for _ in range(1000):
         rate, course = step(Gains(), 0.1, 1.0, course)
@@ -317,7 +317,7 @@ def test_it_recovers_from_refusing_everything_at_once():
 
 
 @given(st.lists(LOADS, max_size=60), LOADS, st.floats(-1e6, 1e6), st.floats(-1e6, 1e6))
-def test_a_rate_is_a_share_whatever_the_gains(loads, target, ki, kp):
+def test_drop_rate_stays_in_range_for_any_gains(loads, target, ki, kp):
     course = Course()
     for load in loads:
         rate, course = step(Gains(ki, kp, 0.0), target, load, course)
@@ -325,14 +325,14 @@ def test_a_rate_is_a_share_whatever_the_gains(loads, target, ki, kp):
 
 
 def test_a_controller_settles_where_the_load_is_on_target():
-    """The load follows what is admitted; offered would be twice what the target bears."""
+    """The load follows what is admitted; the offered load is twice the target."""
     course, rate = Course(), 0
     for _ in range(200):
         rate, course = step(Gains(), 0.5, 1.0 - rate / DROP_ALL, course)
     assert abs(rate - DROP_ALL / 2) < 200
 
 
-def test_a_new_timekeeper_goes_on_from_the_rate_in_force():
+def test_restarted_timekeeper_resumes_the_current_drop_rate():
     gains = Gains()
     assert step(gains, 0.5, 0.5, resume(gains, 4000))[0] == 4000
     assert resume(Gains(0.0), 4000) == resume(Gains(25.0), 4000) == Course()
@@ -345,7 +345,7 @@ COUNTS = st.integers(0, 2**32 - 1)
 
 
 @given(COUNTS, COUNTS, st.integers(1, 10_000), st.data())
-def test_the_past_interval_counts_by_what_is_left_of_it(previous, current, period, data):
+def test_previous_interval_is_weighted_by_its_remaining_overlap(previous, current, period, data):
     passed = data.draw(st.integers(0, period - 1))
     exact = previous * (period - passed) / period
     counted = estimate(previous, current, passed, period) - current
@@ -355,19 +355,19 @@ def test_the_past_interval_counts_by_what_is_left_of_it(previous, current, perio
 
 @given(st.integers(0, 2**20), st.integers(0, 1_000), st.integers(1, 1_000))
 def test_a_share_is_spread_evenly(first, part, whole):
-    """Over any run of numbers, admitted are as many as the share says, give or take a few."""
+    """Any run of consecutive numbers admits the given fraction, give or take a few."""
     run = 500
     admitted = sum(is_among(number, part, whole) for number in range(first, first + run))
     assert abs(admitted - run * min(part / whole, 1)) <= 4
 
 
-def test_all_and_none():
+def test_full_share_admits_all_and_zero_share_none():
     assert all(is_among(number, 7, 7) for number in range(1000))
     assert not any(is_among(number, 0, 7) for number in range(1000))
     assert is_among(2**32 - 1, 2**32 - 1, 2**32 - 1)
 
 
-def test_an_algorithm_is_known_in_any_case_and_by_its_former_name():
+def test_algorithm_names_are_case_insensitive_and_accept_the_old_alias():
     assert [number_of(name) for name in ("Feedback", "history")] == [FEEDBACK, SBT]
     with pytest.raises(ValueError, match=r"no algorithm x: use one of TAILDROP, .*, HISTORY"):
         number_of("x")

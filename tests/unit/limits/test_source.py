@@ -32,7 +32,7 @@ def test_a_source_is_an_address_or_a_network(address, text):
         "2001:db8::ffff:192.0.2.1",
     ],
 )
-def test_the_same_of_a_kernel_s_address(host):
+def test_source_from_a_sockaddr_matches_source_from_text(host):
     address = address_of(host.encode(), 5060)
     assert source_at(address.sockaddr) == source_of(host)
     named = address_by(address, TLS, 7, b"sip.example.com")
@@ -40,7 +40,7 @@ def test_the_same_of_a_kernel_s_address(host):
 
 
 @pytest.mark.parametrize("text", ["", "example.com", "192.0.2.1/24", "192.0.2.1:5060", "1"])
-def test_anything_else_is_none(text):
+def test_invalid_source_text_is_rejected(text):
     with pytest.raises(ValueError, match="does not appear"):
         source_of(text)
 

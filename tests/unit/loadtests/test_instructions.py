@@ -1,4 +1,4 @@
-"""What a message costs: no change takes back unseen what earlier ones have gained."""
+"""Instruction counts per message, so that no change causes an unnoticed regression."""
 
 from __future__ import annotations
 
@@ -15,9 +15,9 @@ import proxy.sip.message
 from loadtests.speed.instructions import OPERATIONS, WAVES, per_operation, profiled
 from proxy.constants import TCP
 
-# Instructions of one operation, 2 % above what was counted, for calls a little more. Whoever needs
-# more for something that every message wants raises a bound, and says in the commit what for. TLS
-# has none: most of it is done by OpenSSL.
+# Instructions per operation: 2 % above the measured count, slightly more for calls. If a change
+# needs more for something every message requires, raise the limit and give the reason in the
+# commit. TLS has no limit because OpenSSL does most of the work.
 BOUNDS = {
     "options": 15_560,
     "register": 22_380,
@@ -38,7 +38,7 @@ BOUNDS = {
 
 @pytest.fixture(scope="module")
 def costs(tmp_path_factory):
-    """Instructions of one operation of each kind."""
+    """Return the instruction count of one operation of each kind."""
     profiles = profiled(tuple(BOUNDS), 1, tmp_path_factory.mktemp("profiles"))
     return {operation: per_operation(profile, 1) for operation, profile in profiles.items()}
 
@@ -53,17 +53,16 @@ def costs(tmp_path_factory):
     "avx2" not in Path("/proc/cpuinfo").read_text(), reason="libc copies in other steps here"
 )
 @pytest.mark.parametrize("operation", BOUNDS)
-def test_no_operation_costs_more_than_it_did(operation, costs, tmp_path):
+def test_no_operation_exceeds_its_instruction_limit(operation, costs, tmp_path):
     cost = costs[operation]
-    for run in (1, 2, 3):  # by chance, perhaps: where things lie decides over one per cent
+    for run in (1, 2, 3):  # retry, because memory layout alone changes the count by about 1 %
         if cost > BOUNDS[operation]:
             again = profiled([operation], WAVES, tmp_path, 1_000 * run)
             cost = min(cost, per_operation(again[operation]))
     assert cost <= BOUNDS[operation]
 
 
-# -------------------------------------------------------------------------------------------------
-# What a message goes through is compiled: of our own, only the policy is left to interpret.
+# The message path is compiled: of the project's code, only the policy is interpreted.
 
 
 OURS = ("proxy", "workers")
@@ -72,7 +71,7 @@ ROOT = Path(__file__).parents[3]
 
 @pytest.mark.compiled
 @pytest.mark.parametrize("operation", [*OPERATIONS, "hidden"])
-def test_nothing_of_ours_is_interpreted(operation, tmp_path, monkeypatch):
+def test_no_project_code_is_interpreted_on_the_message_path(operation, tmp_path, monkeypatch):
     from loadtests.nodes.counted_worker import Counter, World, play
     from workers.udp import event_loop
 
@@ -87,13 +86,13 @@ def test_nothing_of_ours_is_interpreted(operation, tmp_path, monkeypatch):
                 calls[f"{name}: {frame.f_code.co_name}"] += 1
 
     def ask(counter: object, request: int) -> None:
-        """Where valgrind counts, so do we."""
+        """Count Python calls in the same sections that valgrind measures."""
         asked.append(request)
         counts = Counter.START in asked and asked.count(Counter.TOGGLE) % 2 == 1
         sys.setprofile(note if counts and request == Counter.TOGGLE else None)
 
     monkeypatch.setattr(Counter, "ask", ask)
-    monkeypatch.setattr(event_loop, "time", event_loop.time)  # the world has a clock of its own
+    monkeypatch.setattr(event_loop, "time", event_loop.time)  # the simulation replaces the clock
     world = World(tmp_path, operation, 4)
     try:
         play(world, operation, 2)
@@ -105,8 +104,7 @@ def test_nothing_of_ours_is_interpreted(operation, tmp_path, monkeypatch):
     assert calls == {}
 
 
-# -------------------------------------------------------------------------------------------------
-# The world in which operations by TCP are counted comes to its end, as one that counts nothing.
+# The TCP benchmark scenario runs to completion, here without counting instructions.
 
 
 @pytest.mark.compiled
@@ -118,7 +116,7 @@ def test_phones_on_tcp_are_served(mode, tmp_path, monkeypatch):
     asked: list[int] = []
     monkeypatch.setattr(Counter, "ask", lambda _, request: asked.append(request))
     for loop in (counted_streams.worker_loop, counted_streams.event_loop):
-        monkeypatch.setattr(loop, "time", loop.time)  # the world has a clock of its own
+        monkeypatch.setattr(loop, "time", loop.time)  # the simulation replaces the clock
     world = counted_streams.StreamWorld(tmp_path, TCP, 2)
     try:
         counted_streams.play(world, mode, 1)

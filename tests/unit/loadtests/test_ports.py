@@ -1,4 +1,4 @@
-"""Ports for what tests start."""
+"""Allocation of free ports for processes that tests start."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ def _few(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(ports, "_taken", {})
 
 
-def test_none_comes_again_soon():
+def test_ports_are_not_reused_soon():
     found = [ports.free_port() for _ in range(20)]
     assert len(set(found)) == 20
 
 
-def test_a_row_is_found_when_all_have_been_handed_out():
+def test_consecutive_ports_are_found_after_all_were_handed_out():
     for _ in range(100):
         last = ports.free_port()
     row = ports.free_port(5)

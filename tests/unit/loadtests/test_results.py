@@ -1,4 +1,4 @@
-"""What a run shows: its course second by second, and the slopes of what it has noted."""
+"""Load test results: the per-second timeline and the growth of sampled values."""
 
 from __future__ import annotations
 
@@ -15,12 +15,12 @@ def run() -> Course:
     for number in range(100):
         course.note(0.2, float(number), failed=number == 7)
     course.note(3.9, 5.0, failed=True)
-    course.note(3.2, 7.0, failed=False)  # the clock of another greenlet
+    course.note(3.2, 7.0, failed=False)  # an earlier timestamp from another greenlet
     course.close()
     return course
 
 
-def test_seconds():
+def test_results_are_grouped_by_second():
     busy, quiet = run().seconds
     assert busy == Second(0, 100, 1, (50.0, 95.0, 99.0))
     assert quiet == Second(3, 2, 1, (7.0, 7.0, 7.0))
@@ -28,7 +28,7 @@ def test_seconds():
 
 
 @pytest.mark.skipif(find_spec("matplotlib") is None, reason="needs matplotlib, of the extra `load`")
-def test_the_picture_is_a_png(tmp_path):
+def test_chart_is_a_png(tmp_path):
     course = run()
     draw(course, tmp_path / "run.png", "a run")
     plain = (tmp_path / "run.png").read_bytes()
@@ -38,30 +38,30 @@ def test_the_picture_is_a_png(tmp_path):
     assert len((tmp_path / "run.png").read_bytes()) > len(plain), "one diagram more, of events"
 
 
-# -- Slopes of what a run has noted ---------------------------------------------------------------
+# -- Growth of sampled values ---------------------------------------------------------------------
 
 
 def sample(at: float, **memory: int) -> Sample:
     return Sample(at, memory, dict.fromkeys(memory, 3), {})
 
 
-def test_a_line_that_climbs():
+def test_growth_of_a_straight_line():
     points = [(float(at), 100.0 + 2 * at) for at in range(50)]
     assert growth(points) == pytest.approx(98)
     assert growth([(at, -value) for at, value in points]) == pytest.approx(-98)
 
 
-def test_noise_about_a_level_is_no_growth():
+def test_noise_around_a_constant_is_not_growth():
     points = [(float(at), 100.0 + (-1) ** at) for at in range(100)]
     assert abs(growth(points)) < 0.5
 
 
-def test_too_few_points_tell_nothing():
+def test_growth_is_zero_with_too_few_points():
     assert growth([]) == 0
     assert growth([(1.0, 5.0)]) == 0
 
 
-def test_only_the_second_half_counts_and_only_who_was_always_there():
+def test_growth_uses_the_second_half_and_only_continuous_processes():
     begun = [sample(float(at), worker=1_000 * at) for at in range(10)]
     later = [sample(float(at), worker=10_000, other=7) for at in range(10, 19)]
     assert growths([*begun, *later, sample(19.0, worker=10_000)], lambda s: s.memory) == {

@@ -1,4 +1,4 @@
-"""The telephone of the load tests: what it says, and when it says it again."""
+"""The user agent of the load tests: its messages and retransmission timers."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from proxy.sip.message import parse
 
 
 def line_at(address: str) -> Line:
-    """A line that is not open."""
+    """Return a `Line` with the given address and no open socket."""
     line = Line(("192.0.2.9", 5060))
     line.address = address
     return line
@@ -36,7 +36,7 @@ def call() -> Call:
 
 
 def parsed(text: str) -> Packet:
-    """A message that the server does not refuse."""
+    """Return the text as a `Packet`, asserting that the server's parser accepts it."""
     assert parse(text.encode()).is_request
     return Packet(text.encode())
 
@@ -46,7 +46,7 @@ def target(packet: Packet) -> str:
 
 
 def sent_at(timers: Timers) -> list[float]:
-    """When a message that nobody answers is repeated."""
+    """Return the retransmission times of a request that gets no response."""
     times = []
     while not timers.is_over(timers.next()):
         times.append(timers.next())
@@ -54,16 +54,16 @@ def sent_at(timers: Timers) -> list[float]:
     return times
 
 
-def test_an_invite_is_repeated_by_timer_a_until_timer_b():
+def test_invite_is_retransmitted_by_timer_a_until_timer_b():
     assert sent_at(Timers(10.0, invite=True)) == [10.5, 11.5, 13.5, 17.5, 25.5, 41.5]
     assert Timers(10.0, invite=True).deadline == 10.0 + GIVE_UP
 
 
-def test_any_other_request_is_repeated_by_timer_e_until_timer_f():
+def test_non_invite_is_retransmitted_by_timer_e_until_timer_f():
     assert sent_at(Timers(0.0)) == [0.5, 1.5, 3.5, 7.5, 11.5, 15.5, 19.5, 23.5, 27.5, 31.5]
 
 
-def test_nothing_is_repeated_before_it_is_due():
+def test_nothing_is_retransmitted_before_it_is_due():
     timers = Timers(0.0)
     assert not timers.fire(0.49)
     assert timers.fire(0.5)
@@ -71,7 +71,7 @@ def test_nothing_is_repeated_before_it_is_due():
     assert timers.repeated == 1
 
 
-def test_an_invite_that_is_heard_of_is_not_repeated_and_may_ring():
+def test_provisional_response_stops_invite_retransmissions():
     timers = Timers(0.0, invite=True)
     timers.provisional(1.0)
     assert timers.next() == 1.0 + RINGING_S
@@ -79,7 +79,7 @@ def test_an_invite_that_is_heard_of_is_not_repeated_and_may_ring():
     assert not timers.is_over(40.0)
 
 
-def test_another_request_that_is_heard_of_is_repeated_every_t2():
+def test_non_invite_is_retransmitted_every_t2_after_a_provisional():
     timers = Timers(0.0)
     timers.provisional(0.1)
     assert sent_at(timers)[:3] == [0.5, 4.5, 8.5]
@@ -112,7 +112,7 @@ def test_digest_as_in_rfc_7616(algorithm):
     assert "nc=00000002" in credentials.line("GET", "/dir/index.html", cnonce)
 
 
-def test_a_challenge_nobody_can_answer():
+def test_challenge_with_an_unknown_algorithm_is_not_accepted():
     answer = (
         b'SIP/2.0 407 No\r\nProxy-Authenticate: Digest realm="x", nonce="y", algorithm=X\r\n\r\n'
     )
@@ -120,14 +120,14 @@ def test_a_challenge_nobody_can_answer():
 
 
 def answered(text: str, address: str = "192.0.2.2:5080") -> Packet:
-    """What a callee answers, by way of two proxies."""
+    """Return the callee's 200 OK, record-routed through two proxies."""
     routes = "Record-Route: <sip:p2;lr>, <sip:p1;lr>\r\n"
     invite = Packet(text.replace("Max-Forwards", f"{routes}Max-Forwards", 1).encode())
     answer = respond(line_at(address), invite, "200 OK", "totag", contact=f"<sip:b@{address}>")
     return Packet(answer.encode())
 
 
-def test_a_call_goes_along_its_route(call):
+def test_ack_and_bye_follow_the_route_set(call):
     invite = call.inquiry.text
     assert target(parsed(invite)) == "sip:b@example.com"
     assert parsed(invite).get("content-type") == "application/sdp"
@@ -149,7 +149,7 @@ def test_a_re_invite_does_not_change_the_route(call):
     assert call.dialog.target == "sip:b@192.0.2.3:5090"
 
 
-def test_the_callees_side(call):
+def test_callee_builds_its_bye_from_the_invite(call):
     routes = "Record-Route: <sip:p2;lr>\r\nRecord-Route: <sip:p1;lr>\r\n"
     text = call.inquiry.text.replace("Max-Forwards", f"{routes}Max-Forwards", 1)
     invite = Packet(text.encode())
@@ -161,7 +161,7 @@ def test_the_callees_side(call):
 
 
 @pytest.mark.parametrize("method", ["ACK", "CANCEL"])
-def test_hop_by_hop(call, method):
+def test_hop_by_hop_ack_and_cancel_match_the_invite(call, method):
     invite = call.inquiry.text
     sent, made = parsed(invite), parsed(hop_by_hop(call.line, method, invite))
     for name in ("via", "from", "call-id", "to"):

@@ -1,4 +1,4 @@
-"""A real location table and phones that REGISTER into it."""
+"""Registrar fixtures: a real location table and helpers that send REGISTER requests."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def register(
     call_id: bytes = b"c1@phone",
     to: bytes = b"<sip:alice@example.com>",
 ) -> Message:
-    """A REGISTER with these further header lines."""
+    """Return a REGISTER with the given extra header lines."""
     head = (
         b"REGISTER sip:example.com SIP/2.0\r\n"
         b"Via: SIP/2.0/UDP 198.51.100.7:5060;branch=z9hG4bK%d\r\n"
@@ -40,7 +40,7 @@ def register(
 
 
 class OvertakenTable(FileTable):
-    """A table where another worker may commit between our look at a record and our commit."""
+    """A table that simulates another worker committing between a read and a commit."""
 
     KIND = b"location"
     overtake: Callable[[], object] | None = None
@@ -57,7 +57,7 @@ class OvertakenTable(FileTable):
 
 
 class Registrar:
-    """One table, one clock, one set of rules."""
+    """A test registrar with its table, clock and rules."""
 
     def __init__(self, table: OvertakenTable) -> None:
         self.table = table
@@ -104,5 +104,5 @@ def registrar(table: OvertakenTable) -> Registrar:
 
 
 def contact(number: int) -> bytes:
-    """A Contact line by its last number."""
+    """Return a Contact header whose IP address ends in `number`."""
     return b"Contact: <sip:alice@198.51.100.%d>" % number

@@ -1,4 +1,4 @@
-"""The record codec: what goes in comes out, and nothing else is believed."""
+"""The location record codec: bindings round-trip, and corrupt records are rejected."""
 
 from __future__ import annotations
 
@@ -67,7 +67,7 @@ def bindings(draw: st.DrawFn) -> Binding:
 
 
 def phone() -> Binding:
-    """What a usual desk phone behind NAT leaves behind."""
+    """Return the binding of a typical desk phone behind NAT."""
     binding = Binding(
         b"sip:alice@192.168.1.10:5060;transport=udp;ob", b"3848276298220188511@192.168.1.10", 5
     )
@@ -81,7 +81,7 @@ def phone() -> Binding:
 
 @pytest.fixture(scope="module")
 def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocationTable]:
-    """One table for all examples of a property."""
+    """Yield one table shared by all examples of a property test."""
     path = tmp_path_factory.mktemp("records") / "location.table"
     table = LocationTable.create(str(path), 10)
     yield table
@@ -105,11 +105,11 @@ def test_round_trip(stored):
     assert live_count(payload, len(stored), 77) == sum(b.is_live(77) for b in stored)
 
 
-def test_a_phone_is_small():
+def test_typical_binding_fits_in_330_bytes():
     assert len(encode([phone()])) <= 330
 
 
-def test_what_a_later_version_knows_of_a_contact_stays_with_it():
+def test_fields_of_a_later_version_are_preserved():
     one, two = phone(), phone()
     two.contact, two.later = b"sip:other@198.51.100.2", {b"colour": b"\0\xff", b"": b""}
     for order in ([one, two], [two, one]):
@@ -129,7 +129,7 @@ def test_patching_is_encoding_with_those_fields_changed():
     two.contact, two.silent = b"sip:other@198.51.100.2", True
     payload = encode([one, two])
     at = find_contact(payload, 2, two.contact)
-    two.silent = False  # it has just spoken
+    two.silent = False  # a refresh clears the flag
     two.version, two.expires, two.cseq, two.modified = 99 << 16, 3_000, 6, 1_500
     two.methods, two.origin = 5951, 7
     for two.q in (500, 0, -1):
@@ -173,20 +173,21 @@ def test_corruption_never_raises_out_of_a_reader(shared, data):
         contact_lines(broken, len(read), 1)
 
 
-ETERNAL = encode([phone()])[:8] + b"\xff" * 8 + encode([phone()])[16:]  # a version no clock reaches
+# a version that no clock can reach
+ETERNAL = encode([phone()])[:8] + b"\xff" * 8 + encode([phone()])[16:]
 
 
 @pytest.mark.parametrize(
     "broken", [b"", bytes(8), b"\1\0\0\0\x08\0\0\0", encode([phone()]) + b"x", ETERNAL]
 )
-def test_what_is_not_a_record(broken):
+def test_invalid_record_is_rejected(broken):
     assert binding_count(broken) == -1
     with pytest.raises(CorruptRecord):
         decode(broken)
 
 
-def test_all_numbers_that_lay_a_record_out_have_to_agree():
-    """Format, bindings, length, and of each binding where its strings are and how long."""
+def test_all_layout_fields_of_a_record_are_validated():
+    """These are format, binding count, length, and each binding's string offset and lengths."""
     payload = encode([phone(), phone()])
     raised = [
         payload[:at] + bytes([payload[at] + 1 & 255]) + payload[at + 1 :] for at in range(120)
@@ -208,7 +209,7 @@ def test_all_numbers_that_lay_a_record_out_have_to_agree():
         (1, "contact", 65_536, False),
     ],
 )
-def test_what_a_record_has_room_for(count, name, value, fits):
+def test_record_size_limits(count, name, value, fits):
     binding = phone()
     setattr(binding, name, b"x" * value if name == "contact" else value)
     if fits:
@@ -222,7 +223,7 @@ def test_what_a_record_has_room_for(count, name, value, fits):
     ("q", "text"),
     [(0, b"0"), (1, b"0.001"), (100, b"0.1"), (500, b"0.5"), (750, b"0.75"), (1000, b"1")],
 )
-def test_q_is_written_as_the_grammar_has_it(q, text):
+def test_q_value_is_formatted_per_the_grammar(q, text):
     assert q_text(q) == text
 
 
@@ -238,7 +239,7 @@ def test_contact_lines():
     )
 
 
-def test_each_binding_counts_and_a_permanent_one_is_never_due():
+def test_permanent_binding_is_counted_and_never_expires():
     one, two = phone(), phone()
     two.expires = 0
     payload = encode([one, two])

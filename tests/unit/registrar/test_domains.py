@@ -1,4 +1,4 @@
-"""Which domains are ours."""
+"""Local domains, and the mapping of URIs to addresses of record."""
 
 import pytest
 from hypothesis import given
@@ -47,7 +47,7 @@ def domains():
         (b"net", None),
         (b"pbx1", b"pbx1"),  # a name may end in a digit
         (b"berlin.lan2", b"berlin.lan2"),
-        # addresses, and names of the machine, mean the first domain
+        # IP addresses and host names of the server map to the first domain.
         (b"192.0.2.1:5080", b"example.com"),
         (b"192.0.2.9", b"example.com"),
         (b"192.0.2.2", None),
@@ -57,14 +57,14 @@ def domains():
         (b"sip.sub.net.", b"example.com"),
     ],
 )
-def test_whose_users_are_meant(domains, host, home):
+def test_host_maps_to_its_home_domain(domains, host, home):
     uri = parse_uri(b"sip:%2Bbob@" + host)
     assert domains.home_of(uri.host) == home
     assert domains.serves(uri.host) == (home is not None)
     assert domains.aor(uri) == b"+bob@" + (home or host)
 
 
-def test_rows_and_names_of_the_machine_come_and_go(domains):
+def test_domain_rows_and_host_names_can_be_added_and_replaced(domains):
     domains.add_hosts([b"sip2.example.net"])
     for host in (b"sip1.example.net", b"sip2.example.net", b"a.sub.net"):
         assert domains.serves(host)
@@ -95,16 +95,16 @@ def test_rows_and_names_of_the_machine_come_and_go(domains):
         ([b"example.com", b"192.0.2.1"], True, b"sip:bob@192.0.2.1", [b"bob@192.0.2.1"]),
     ],
 )
-def test_where_else_a_user_may_have_registered(names, apart, called, keys):
+def test_alternative_aors_in_other_domains(names, apart, called, keys):
     assert Domains(names, apart).elsewhere(parse_uri(called)) == keys
 
 
-def test_nobody_is_looked_for_in_thousands_of_domains():
+def test_number_of_domains_searched_is_limited():
     domains = Domains([b"d%d.example" % number for number in range(1_000)], apart=False)
     assert len(domains.elsewhere(parse_uri(b"sip:bob@d999.example"))) == DOMAINS_SEARCHED
 
 
-def test_who_is_found_elsewhere_takes_the_method_too(registrar):
+def test_lookup_in_other_domains_also_filters_by_method(registrar):
     registrar.use(use_domain=False)
     registrar.rules.domains.replace([[name, None, b"0"] for name in (b"example.org", b"a", b"b")])
     registrar.register(C1, b"Allow: INVITE", to=b"<sip:alice@a>")  # neither first nor last
@@ -117,7 +117,7 @@ def test_who_is_found_elsewhere_takes_the_method_too(registrar):
     assert registrar.faults.corrupt == 2
 
 
-def test_a_node_serves_what_the_table_lists(tmp_path):
+def test_node_serves_the_domains_in_the_domain_table(tmp_path):
     here = World(tmp_path)
     rows = [[b"example.net", None, b"1"]]
     there = parse_uri(b"sip:bob@x.example.net")
@@ -129,7 +129,7 @@ def test_a_node_serves_what_the_table_lists(tmp_path):
     assert here.worker.registrar.rules.domains.serves(there.host)
 
 
-# -- Whose phone a REGISTER is for ----------------------------------------------------------------
+# -- The address of record of a REGISTER ----------------------------------------------------------
 
 
 C1 = b"Contact: <sip:alice@198.51.100.7>"
@@ -147,14 +147,14 @@ C1 = b"Contact: <sip:alice@198.51.100.7>"
         (b"<sip:" + b"a" * 300 + b"@example.com>", 400),
     ],
 )
-def test_only_our_own(registrar, to, status):
+def test_register_requires_a_local_to_uri(registrar, to, status):
     assert registrar.register(C1, to=to).status == status
 
 
 @pytest.mark.parametrize(
     ("uri", "status"),
     [
-        (b"sip:sip.example.com", 200),  # how many call the machine of example.com
+        (b"sip:sip.example.com", 200),  # a common host name for the server of example.com
         (b"sip:SIP.Example.com", 200),
         (b"sip:192.0.2.1:5060;transport=udp", 200),
         (b"sip:elsewhere.org", 404),
@@ -163,7 +163,7 @@ def test_only_our_own(registrar, to, status):
         (b"tel:+4312345", 416),
     ],
 )
-def test_only_for_us(registrar, uri, status):
+def test_register_requires_a_local_request_uri(registrar, uri, status):
     registrar.register(C1)
     data = register(C1, cseq=2).data.replace(b"sip:example.com", uri, 1)
     assert registrar.send(parse(data)).status == status
@@ -178,11 +178,11 @@ def test_only_for_us(registrar, uri, status):
             b"alice@192.0.2.1",
             b"%2B49@example.com",
         ),
-        b"%61lice@example.com",  # as he is known now
+        b"%61lice@example.com",  # same as the current AoR
     ],
 )
-def test_what_the_last_version_kept_comes_along(registrar, to):
-    """Phones of 0.1.0 stand under To's own port, host and escapes, and are found there."""
+def test_bindings_stored_by_the_previous_version_are_migrated(registrar, to):
+    """0.1.0 keyed bindings by the To URI's own port, host and escapes; they are still found."""
     former = to.replace(b"%61", b"a")
     for number in (1, 2):
         kept = Binding(b"sip:alice@198.51.100.%d" % number, b"c%d" % number, 5)
@@ -191,7 +191,7 @@ def test_what_the_last_version_kept_comes_along(registrar, to):
     uri = parse_uri(b"sip:" + to)
     assert len(registrar.made().phones_of(uri, "INVITE", NOW)) == 2
     phone = {"to": b"<sip:" + to + b">", "call_id": b"c1"}
-    registrar.clock = HybridClock()  # of another worker
+    registrar.clock = HybridClock()  # as in another worker
     assert registrar.register(contact(1), **phone, cseq=4).status == 500
     moved = registrar.bindings(registrar.rules.domains.aor(uri))
     assert [each.version >> 16 for each in moved] == [NOW * 1000] * 2
@@ -204,7 +204,7 @@ def test_what_the_last_version_kept_comes_along(registrar, to):
     assert len(registrar.made().phones_of(uri, "INVITE", NOW)) == 2
 
 
-# -- Settings are checked once, and time is granted within them -----------------------------------
+# -- Settings validation and granted expiry -------------------------------------------------------
 
 
 @pytest.mark.parametrize(
@@ -230,12 +230,12 @@ def test_what_the_last_version_kept_comes_along(registrar, to):
         ({"tag": b"t" * 65}, "tag"),
     ],
 )
-def test_nonsense_is_refused_by_name(settings, word):
+def test_invalid_setting_is_rejected_by_name(settings, word):
     with pytest.raises(ValueError, match=word):
         RegistrarRules([b"example.com"], **settings)
 
 
-def test_zero_means_no_limit_of_ours():
+def test_zero_disables_the_configurable_limits():
     least = {"cseq_delay": 0, "retry_after": 0, "node": 65_535, "tag": b"t" * 64}
     rules = RegistrarRules([b"Example.COM"], max_expires=0, max_contacts=0, **least)
     assert rules.granted(2**32 - 1) == 2**32 - 1
@@ -254,7 +254,7 @@ def test_zero_means_no_limit_of_ours():
         (7200, 3600, False),
     ],
 )
-def test_brief_is_what_the_rfc_lets_us_call_so(minimum, asked, brief):
+def test_interval_too_brief_follows_the_rfc(minimum, asked, brief):
     rules = RegistrarRules([], min_expires=minimum, default_expires=7200)
     assert rules.is_brief(asked) is brief
     raising = RegistrarRules([], min_expires=minimum, default_expires=7200, short_expires="raise")
@@ -270,7 +270,7 @@ def test_jitter_only_shortens_and_never_below_the_minimum(asked, jitter, draw):
     assert rules.granted(60) == 60
 
 
-def test_methods():
+def test_allow_header_maps_to_the_opensips_method_mask():
     assert methods_mask(b"INVITE, ACK, CANCEL, OPTIONS, BYE, INFO") == 63
     assert (
         methods_mask(b"INVITE,ACK,CANCEL,OPTIONS,BYE,INFO,REFER,NOTIFY,SUBSCRIBE,MESSAGE") == 5951
@@ -280,6 +280,6 @@ def test_methods():
     assert bits == [1 << bit for bit in range(15)], "as rows of OpenSIPS have them"
     assert methods_mask(b"invite") == OTHER_METHOD  # methods are case-sensitive
     assert methods_mask(b"INVITE, INVITE, DO, QAUTH") == 1 | OTHER_METHOD
-    assert methods_mask(b" , ,") == methods_mask(b"") == ALL_METHODS  # it says nothing
+    assert methods_mask(b" , ,") == methods_mask(b"") == ALL_METHODS  # an empty list allows all
     assert methods_mask(b"'; DROP TABLE x; --") == OTHER_METHOD
     assert ALL_METHODS & OTHER_METHOD

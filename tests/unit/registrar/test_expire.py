@@ -1,4 +1,4 @@
-"""What ran out is taken away, what lives stays, and what cannot be read goes."""
+"""Expiry: expired bindings and unreadable records are removed, live bindings stay."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.unit.registrar.conftest import AOR, NOW, Registrar
 BOTH = b"Contact: <sip:a@h1>;expires=100, <sip:b@h2>;expires=200"
 
 
-def test_one_after_the_other(registrar):
+def test_bindings_expire_individually(registrar):
     registrar.register(BOTH)
     table = registrar.table
     assert table.due(NOW + 99, 0, 10)[0] == []
@@ -28,20 +28,20 @@ def test_one_after_the_other(registrar):
     assert expire(table, AOR, alone(1, NOW + 200)) == 0
 
 
-def test_others_contacts_get_a_grace_and_ours_none(registrar):
-    """Another node may have refreshed what it registered, and has not told yet."""
+def test_only_bindings_of_other_nodes_get_a_grace_period(registrar):
+    """The other node may have a refresh that it has not replicated yet."""
     registrar.use(node=1)
     registrar.register(b"Contact: <sip:a@h1>;expires=100")
     for node, gone in ((2, 0), (1, 1)):
         horizon = ExpiryHorizon(node, NOW + 110, 30, 0)
-        assert horizon.is_over(NOW + 100, origin=1) == gone  # what the history goes by
+        assert horizon.is_over(NOW + 100, origin=1) == gone  # the event history uses this check
         assert expire(registrar.table, AOR, horizon) == gone
-        assert not horizon.is_over(0, origin=1)  # a permanent one
+        assert not horizon.is_over(0, origin=1)  # a permanent binding
     assert alone(1, NOW).is_over(NOW, origin=1)
     assert not alone(1, NOW).is_over(NOW + 1, origin=1)
 
 
-def test_a_refresh_in_the_last_moment_wins(registrar):
+def test_concurrent_refresh_wins_over_expiry(registrar):
     registrar.register(BOTH)
     registrar.table.overtake = lambda: registrar.register(BOTH, cseq=2, now=NOW + 99)
     registrar.table.times = 1
@@ -50,7 +50,7 @@ def test_a_refresh_in_the_last_moment_wins(registrar):
     assert registrar.faults.conflicts == 1
 
 
-def test_nobody_wins_for_ever(registrar):
+def test_expiry_gives_up_after_repeated_conflicts(registrar):
     registrar.register(BOTH)
     turns = iter(range(2, 100))
     registrar.table.overtake = lambda: registrar.register(BOTH, cseq=next(turns))
@@ -71,7 +71,7 @@ def test_an_unreadable_record_is_removed(registrar):
     assert registrar.table.count == 0
 
 
-# -- What an operator puts in and takes out by hand -----------------------------------------------
+# -- Bindings added and removed by an operator ----------------------------------------------------
 
 
 STATIC = b"sip:gateway@192.0.2.50"
@@ -83,14 +83,14 @@ def put(registrar: Registrar, contact: bytes = STATIC, expires: int = 0) -> None
     registrar.editor.add(AOR, binding, NOW, NOW * 1000)
 
 
-def test_a_permanent_contact(registrar):
+def test_permanent_contact_never_expires(registrar):
     put(registrar)
     assert [t.uri for t in lookup(registrar.table, AOR, "INVITE", NOW * 2)] == [STATIC]
     assert registrar.table.due(NOW * 4, 0, 10)[0] == []
     assert registrar.register().headers == b"Contact: <" + STATIC + b">;expires=3600\r\n"
 
 
-def test_beside_a_phone_and_in_place_of_itself(registrar):
+def test_static_contact_coexists_with_a_phone_and_replaces_itself(registrar):
     put(registrar, b"sip:over@h2", expires=NOW)
     put(registrar, b"not a URI at all")
     assert registrar.contacts() == [b"not a URI at all"]
@@ -104,7 +104,7 @@ def test_beside_a_phone_and_in_place_of_itself(registrar):
     assert registrar.table.expires_at(AOR) == NOW + 10
 
 
-def test_who_moves_brings_what_lives_and_is_not_there_yet(registrar):
+def test_move_transfers_only_live_bindings_not_already_present(registrar):
     registrar.register(b"Contact: <sip:a@h1>", cseq=9)
     for number, expires in ((1, NOW + 9), (2, NOW + 9), (3, NOW)):
         old = Binding(b"sip:a@h%d" % number, b"old", 1)
@@ -118,7 +118,7 @@ def test_who_moves_brings_what_lives_and_is_not_there_yet(registrar):
     assert registrar.contacts(b"former") == []
 
 
-def test_unreadable_is_overwritten(registrar):
+def test_unreadable_record_is_overwritten(registrar):
     registrar.table.commit(AOR, 0, b"garbage", NOW, 1)
     assert not registrar.editor.remove_contact(AOR, STATIC, NOW, NOW * 1000)
     assert registrar.editor.remove(AOR, NOW * 1000)
@@ -129,7 +129,7 @@ def test_unreadable_is_overwritten(registrar):
     assert registrar.table.count == 0
 
 
-def test_overtaken_for_ever(registrar):
+def test_edits_give_up_after_repeated_conflicts(registrar):
     assert not registrar.editor.remove(AOR, NOW * 1000)
     registrar.register(b"Contact: <sip:a@h1>")
     woken = Binding(b"sip:b@h2")

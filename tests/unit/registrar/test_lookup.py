@@ -1,4 +1,4 @@
-"""Targets: live ones only, by q, filtered by method."""
+"""Location lookup: only live bindings, ordered by q-value and filtered by method."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ def uris(registrar: Registrar, method: str, now: int = NOW) -> list[bytes]:
     return [target.uri for target in lookup(registrar.table, AOR, method, now)]
 
 
-def test_everything_a_branch_needs(registrar):
+def test_target_has_all_fields_needed_for_a_branch(registrar):
     registrar.use(node=7)
     registrar.register(b"Contact: <sip:a@10.0.0.7;ob>;q=0.25", b"Allow: INVITE")
     (target,) = lookup(registrar.table, AOR, "INVITE", NOW)
@@ -29,13 +29,13 @@ def test_everything_a_branch_needs(registrar):
 
 
 @pytest.mark.parametrize("uri", [b"sips:a@10.0.0.7", b"SIPS:a@10.0.0.7"])
-def test_a_sips_contact_gets_no_clear_text(registrar, uri):
+def test_sips_contact_is_not_routed_to_its_udp_source(registrar, uri):
     registrar.register(b"Contact: <" + uri + b">")
     (target,) = lookup(registrar.table, AOR, "INVITE", NOW)
     assert (target.uri, target.received) == (uri, b"")
 
 
-def test_a_next_hop_is_a_sip_uri():
+def test_next_hop_must_be_a_sip_uri():
     assert target_for(b"sip:a@h1", b"sips:edge").next_hop == b"sips:edge"
     with pytest.raises(ValueError, match="next hop"):
         target_for(b"sip:a@h1", b"192.0.2.1")
@@ -49,7 +49,7 @@ def test_a_sips_contact_is_reached_by_its_own_connection(registrar, transport):
     assert target.received == registrar.source.reach
 
 
-def test_by_q_and_otherwise_as_registered(registrar):
+def test_targets_are_ordered_by_q_then_registration_order(registrar):
     registrar.register(
         b"Contact: <sip:a@h1>;q=0.1, <sip:b@h2>;q=0.9, <sip:c@h3>, <sip:d@h4>;q=0.9, <sip:e@h5>;q=0"
     )
@@ -59,7 +59,7 @@ def test_by_q_and_otherwise_as_registered(registrar):
 INSTANCE = b';+sip.instance="<urn:uuid:00000000-0000-1000-8000-AABBCCDDEEFF>"'
 
 
-def test_one_flow_of_a_phone_at_a_time(registrar):
+def test_only_one_flow_per_instance_is_tried_at_a_time(registrar):
     for number in (1, 2, 3):
         instance = INSTANCE.lower() if number == 2 else INSTANCE
         flow = b"Contact: <sip:a@h%d>;reg-id=%d" % (number, number) + instance
@@ -75,12 +75,12 @@ def test_one_flow_of_a_phone_at_a_time(registrar):
     assert newest.other_flow.other_flow.uri == b"sip:a@h1"
 
 
-def test_who_does_not_answer_is_called_last(registrar):
+def test_unresponsive_contact_is_tried_last(registrar):
     registrar.register(b"Contact: <sip:a@h1>, <sip:b@h2>;q=0")
     assert registrar.editor.mark_silent(AOR, b"sip:a@h1", True, NOW * 1000)
     assert not registrar.editor.mark_silent(AOR, b"sip:c@h3", True, NOW * 1000)
     assert uris(registrar, "INVITE") == [b"sip:b@h2", b"sip:a@h1"]
-    for expires in (b"60", b"0"):  # another phone comes and goes
+    for expires in (b"60", b"0"):  # another phone registers and unregisters
         registrar.register(b"Contact: <sip:d@h4>;q=0.5;expires=" + expires, call_id=b"c" + expires)
     assert uris(registrar, "INVITE") == [b"sip:b@h2", b"sip:a@h1"]
     for call_id in (b"c1@phone", b"rebooted"):
@@ -89,7 +89,7 @@ def test_who_does_not_answer_is_called_last(registrar):
         assert uris(registrar, "INVITE") == [b"sip:a@h1", b"sip:b@h2"]
 
 
-def test_a_silent_flow_is_not_the_first(registrar):
+def test_unresponsive_flow_is_not_tried_first(registrar):
     for number in (1, 2):
         flow = b"Contact: <sip:a@h%d>;reg-id=%d" % (number, number) + INSTANCE
         registrar.register(flow, cseq=number)
@@ -98,7 +98,7 @@ def test_a_silent_flow_is_not_the_first(registrar):
     assert (target.uri, target.other_flow.uri) == (b"sip:a@h1", b"sip:a@h2")
 
 
-def test_expired_ones_are_not_there(registrar):
+def test_expired_bindings_are_not_returned(registrar):
     registrar.register(b"Contact: <sip:a@h1>;expires=100, <sip:b@h2>;expires=200")
     registrar.register(b"Contact: <sip:c@h3>, <sip:d@h4>", b"Allow: MESSAGE", call_id=b"c2")
     assert uris(registrar, "INVITE", NOW + 99) == [b"sip:a@h1", b"sip:b@h2"]
@@ -117,13 +117,13 @@ def test_expired_ones_are_not_there(registrar):
         ("", [b"sip:all@h1", b"sip:some@h2"]),
     ],
 )
-def test_methods(registrar, method, found):
+def test_targets_are_filtered_by_allowed_methods(registrar, method, found):
     registrar.register(b"Contact: <sip:all@h1>")
     registrar.register(b"Contact: <sip:some@h2>", b"Allow: INVITE, ACK, BYE", call_id=b"c2")
     assert uris(registrar, method) == found
 
 
-def test_phones_that_invent_methods_take_no_memory(registrar):
+def test_allow_header_cache_is_limited(registrar):
     rules, most = registrar.rules, 0
     invite = rules.methods_of(b"INVITE")
     fields = vars(rules).values() if hasattr(rules, "__dict__") else gc.get_referents(rules)

@@ -1,4 +1,4 @@
-"""Which contacts are one phone's, and what becomes of the old ones."""
+"""Matching contacts to one user agent, and replacing its old bindings when it moves."""
 
 import pytest
 
@@ -23,7 +23,7 @@ def test_contacts_are_compared_as_uris(registrar):
     assert len(registrar.contacts()) == 2
 
 
-def test_a_flow_is_known_by_instance_and_reg_id(registrar):
+def test_flow_is_identified_by_instance_and_reg_id(registrar):
     registrar.register(C1 + b";reg-id=1;" + INSTANCE)
     registrar.register(C1 + b";reg-id=2;" + INSTANCE, cseq=2)
     assert [b.reg_id for b in registrar.bindings()] == [1, 2]
@@ -35,17 +35,17 @@ def test_a_flow_is_known_by_instance_and_reg_id(registrar):
     ]
     assert b";reg-id=1\r\n" in result.headers
     assert registrar.register(moved, cseq=3).changed is False
-    registrar.register(C1 + b";expires=0", cseq=4)  # by its URI, which is as good a name
+    registrar.register(C1 + b";expires=0", cseq=4)  # a flow can also be removed by its URI
     assert [b.reg_id for b in registrar.bindings()] == [1]
 
 
-def test_a_contact_becomes_a_flow_beside_another(registrar):
+def test_plain_contact_can_become_a_second_flow(registrar):
     registrar.register(C1 + b";reg-id=1;" + INSTANCE, C2)
     registrar.register(C2 + b";reg-id=2;" + INSTANCE, cseq=2)
     assert [(b.contact, b.reg_id) for b in registrar.bindings()] == [(URI1, 1), (URI2, 2)]
 
 
-def test_without_an_instance_a_reg_id_names_no_flow(registrar):
+def test_reg_id_without_an_instance_is_ignored(registrar):
     registrar.register(C1 + b";reg-id=1")
     registrar.register(C2 + b";reg-id=1", cseq=2, call_id=b"another")
     assert [(b.contact, b.reg_id) for b in registrar.bindings()] == [(URI1, 0), (URI2, 0)]
@@ -54,23 +54,23 @@ def test_without_an_instance_a_reg_id_names_no_flow(registrar):
         assert registrar.bindings()[0].reg_id == known
 
 
-def test_a_phone_that_moves_leaves_its_old_contact(registrar):
+def test_moved_instance_replaces_its_old_contact(registrar):
     registrar.register(C1 + b";" + INSTANCE, cseq=7)
     registrar.register(C2 + b";" + INSTANCE.lower(), call_id=b"rebooted")
     assert registrar.contacts() == [URI2]
     both = C1 + b";" + INSTANCE, C2 + b";" + INSTANCE
     registrar.register(*both, cseq=2, call_id=b"rebooted")
-    assert registrar.contacts() == [URI2, URI1]  # it says that it is at both
+    assert registrar.contacts() == [URI2, URI1]  # both were in one REGISTER
     line = b"Contact: <sip:line2@198.51.100.7:5060>;" + INSTANCE
     registrar.register(line, cseq=3, call_id=b"rebooted")
-    # two lines of one phone are at one place
+    # Two lines of one phone share an address.
     assert registrar.contacts() == [URI1, b"sip:line2@198.51.100.7:5060"]
-    for cseq, old in ((1, C2), (3, contact(9))):  # from where it was before
+    for cseq, old in ((1, C2), (3, contact(9))):  # a late REGISTER from the old address
         late = registrar.register(old + b";" + INSTANCE, cseq=cseq, call_id=b"rebooted")
         assert late.status == 500
 
 
-def test_it_leaves_it_whatever_else_it_registers(registrar):
+def test_old_contact_is_replaced_even_if_other_contacts_are_registered(registrar):
     registrar.register(C1 + b";" + INSTANCE)
     registrar.register(contact(9), C2 + b";" + INSTANCE, cseq=2)
     assert registrar.contacts() == [b"sip:alice@198.51.100.9", URI2]
@@ -80,7 +80,7 @@ def test_it_leaves_it_whatever_else_it_registers(registrar):
     ("first", "second"),
     [(b"A", b"A;reg-id=1"), (b"A;reg-id=1", b"A"), (b"A", b"B"), (b"A;reg-id=1", b"B;reg-id=1")],
 )
-def test_two_phones_or_a_flow_and_a_plain_contact_leave_each_other_alone(registrar, first, second):
+def test_other_instances_and_flow_vs_plain_contacts_are_kept_separate(registrar, first, second):
     registrar.register(C1 + b";+sip.instance=" + first)
     registrar.register(C2 + b";+sip.instance=" + second, call_id=b"other")
     assert registrar.contacts() == [URI1, URI2]
@@ -110,9 +110,7 @@ def test_removing_the_old_contact_of_a_flow_keeps_the_new_one(
 @pytest.mark.parametrize(
     ("network", "edge"), [(b"198.51.100", b""), (b"192.168.1", b""), (b"10.0.0", b"203.0.113.5")]
 )
-def test_the_same_where_its_contact_says_and_behind_a_nat_or_another_proxy(
-    registrar, network, edge
-):
+def test_removing_old_flow_contact_keeps_new_one_behind_nat_or_edge_proxy(registrar, network, edge):
     flow, path = b";reg-id=1;" + INSTANCE, (b"Path: <sip:%b;lr>" % edge,) if edge else ()
     for cseq, line in enumerate((C2 + flow, C1 + flow, C2 + flow + b";expires=0"), 1):
         moved = line.replace(b"198.51.100", network)
@@ -137,9 +135,9 @@ def test_call_id_may_be_part_of_the_identity(registrar):
     assert [b.call_id for b in registrar.bindings()] == [b"c1@phone"]
 
 
-def test_a_phone_that_has_left_its_nat_is_not_behind_it(registrar):
+def test_nat_flag_is_cleared_when_the_phone_leaves_the_nat(registrar):
     by_hand = Binding(b"sip:alice@192.168.1.5")
-    by_hand.flags = 6  # which mean something to the operator
+    by_hand.flags = 6  # flags set by the operator
     registrar.editor.add(AOR, by_hand, NOW, NOW * 1000)
     flow = b';+sip.instance="<urn:uuid:A>";reg-id=1'
     for cseq, host, flags in ((1, b"192.168.1.5", 6 | BEHIND_NAT), (2, b"198.51.100.7", 6)):
@@ -148,8 +146,8 @@ def test_a_phone_that_has_left_its_nat_is_not_behind_it(registrar):
         assert (binding.flags, binding.received != b"") == (flags, flags != 6)
 
 
-def test_a_phone_is_called_where_it_came_from_last_and_by_that_listener(registrar):
-    """Its NAT lets nobody else in."""
+def test_target_uses_the_latest_source_address_and_listener(registrar):
+    """The phone's NAT drops packets from any other socket."""
     registrar.register(C1)
     registrar.source = Address.parse(b"203.0.113.9", 40_000)
     for cseq, listener in enumerate((LISTENER, b"192.0.2.1:5080"), 2):
@@ -162,21 +160,21 @@ def test_a_phone_is_called_where_it_came_from_last_and_by_that_listener(registra
 @pytest.mark.parametrize(
     ("when_full", "phones", "left"),
     [
-        ("replace", "a1 b2 a1 c3", "13"),  # who has not come back for longest makes room
+        ("replace", "a1 b2 a1 c3", "13"),  # the least recently refreshed contact is evicted
         ("replace", "a1 a2 a1 a4", "14"),
-        ("replace", "b1 a2 a3", "13"),  # and a phone's own contact before a colleague's
-        ("refuse", "b1 a2 a3 a4", "14"),  # so one that roams never meets the limit
+        ("replace", "b1 a2 a3", "13"),  # a phone's own contact is evicted before another phone's
+        ("refuse", "b1 a2 a3 a4", "14"),  # so a roaming phone never hits the limit
         ("refuse", "a1 b2 c3", "12"),
         ("refuse", "a1 b2 a1 b2", "12"),
     ],
 )
-def test_who_makes_room_in_a_full_record(registrar, when_full, phones, left, pause):
-    """Without an instance, a phone is known by its Call-ID: the letter."""
+def test_eviction_order_at_max_contacts(registrar, when_full, phones, left, pause):
+    """Without an instance, a phone is identified by its Call-ID (the letter in `phones`)."""
     registrar.use(max_contacts=2, when_full=when_full, retry_after=7)
     for later, (call_id, number) in enumerate(phones.split()):
         line = contact(int(number)) + b";expires=%d" % (600 * int(number))
         call = {"call_id": call_id.encode(), "cseq": later + 1}
-        if pause:  # who answers no pings is not younger for it
+        if pause:  # marking a contact unresponsive does not refresh it
             registrar.editor.mark_silent(AOR, URI1[:-1] + b"2", True, (NOW + later) * 1_000)
         result = registrar.register(line, **call, now=NOW + pause * later)
     assert "".join(chr(each[-1]) for each in registrar.contacts()) == left
@@ -185,7 +183,7 @@ def test_who_makes_room_in_a_full_record(registrar, when_full, phones, left, pau
 
 
 @pytest.mark.parametrize("when_full", ["replace", "refuse"])
-def test_as_many_contacts_at_once_as_there_is_room_for(registrar, when_full):
+def test_one_register_may_carry_up_to_max_contacts(registrar, when_full):
     registrar.use(max_contacts=2, when_full=when_full)
     registrar.register(contact(1))
     assert registrar.register(contact(1), contact(2), contact(3), cseq=2).status == 503

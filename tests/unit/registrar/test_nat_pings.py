@@ -1,4 +1,4 @@
-"""Phones behind a NAT are pinged evenly, and who stays silent is called last and then goes."""
+"""NAT keepalive pings are spread evenly; unresponsive contacts are tried last, then removed."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ CONTACT = b"Contact: <sip:alice@192.168.1.5:5060;ob>"
 
 
 class Round:
-    """The clock, and the worker that pings."""
+    """A simulated clock and the worker that sends NAT pings."""
 
     def __init__(self, registrar: Registrar, cluster: ClusterPage | None = None) -> None:
         self.now_ms = NOW * 1_000
@@ -32,7 +32,7 @@ class Round:
     def play(
         self, seconds: float, answering: bool | bytes = True, share: int = 0, shares: int = 1
     ) -> list[Ping]:
-        """Let time pass in steps of a tenth of a second; what was sent."""
+        """Advance the clock in 0.1 s steps and return the pings sent."""
         sent = []
         for _ in range(round(seconds * 10)):
             self.now_ms += 100
@@ -49,12 +49,12 @@ def add(registrar: Registrar, aor: bytes, **more: object) -> None:
     registrar.register(CONTACT, to=b"<sip:" + aor + b">", call_id=aor.partition(b"@")[0])
 
 
-def test_what_a_ping_is(registrar):
+def test_ping_is_an_options_request_to_the_received_address(registrar):
     registrar.register(CONTACT)
     before = registrar.table.snapshot(AOR)
     clock = Round(registrar)
     clock.pings.node = b";node=2"
-    assert clock.play(INTERVAL - 1) == []  # it has just spoken
+    assert clock.play(INTERVAL - 1) == []  # it has just registered
     ((datagram, address, listener),) = clock.play(INTERVAL)
     message = parse(datagram)
     assert (message.method, message.request_uri) == ("OPTIONS", b"sip:alice@192.168.1.5:5060;ob")
@@ -64,12 +64,12 @@ def test_what_a_ping_is(registrar):
     assert (message.from_uri, message.to_uri) == (b"sip:" + LISTENER, message.request_uri)
     assert message.via.param(b"node") == b"2"
     more = [parse(ping[0]).cseq for ping in clock.play(10 * INTERVAL)]
-    assert len({message.cseq, *more}) == 11  # none passes for a repetition
+    assert len({message.cseq, *more}) == 11  # no ping looks like a retransmission
     assert registrar.table.snapshot(AOR) == before, "who answers costs no write"
 
 
-def test_one_phone_of_a_user_answers_and_the_other_is_gone(registrar):
-    """With both its contacts, for it has had another name before."""
+def test_only_the_unresponsive_phone_of_a_user_is_marked(registrar):
+    """Both of its contacts are marked; it had registered under another URI before."""
     for number, host in enumerate((b"203.0.113.1", b"203.0.113.1", b"203.0.113.2"), 1):
         registrar.source = Address.parse(host, 40_000)
         line = b"Contact: <sip:alice@192.168.1.%d>" % number
@@ -78,8 +78,8 @@ def test_one_phone_of_a_user_answers_and_the_other_is_gone(registrar):
     assert [phone.q for phone in lookup(registrar.table, AOR, "", NOW)] == [1000, -1, -1]
 
 
-def test_a_dead_way_to_a_contact_does_not_take_the_living_one_along(registrar):
-    """A phone has restarted, and its NAT has given it another address."""
+def test_dead_nat_binding_does_not_remove_the_live_one_of_the_same_contact(registrar):
+    """The phone restarted, and its NAT gave it another address."""
     registrar.use(match_call_id=True)
     for host, seconds in ((b"203.0.113.1", 7_000), (b"2001:db8::2", 7_200)):
         registrar.source = Address.parse(host, 40_000)
@@ -93,7 +93,7 @@ def test_a_dead_way_to_a_contact_does_not_take_the_living_one_along(registrar):
     assert registrar.bindings() == [living]
 
 
-def test_an_app_that_sleeps_is_woken_for_as_long_as_it_was_told(registrar):
+def test_unresponsive_push_contact_is_kept_until_it_expires(registrar):
     registrar.use(push=PushRules((b"fcm",), 604_800))
     registrar.register(CONTACT.replace(b";ob", b";pn-provider=fcm;pn-prid=1"), b"Expires: 604800")
     clock = Round(registrar)
@@ -103,7 +103,7 @@ def test_an_app_that_sleeps_is_woken_for_as_long_as_it_was_told(registrar):
 
 
 @pytest.mark.parametrize("received", [b"nat.example:5060", b"203.0.113.1:" + b"9" * 11])
-def test_a_row_that_names_no_address_costs_no_other_phone_its_ping(registrar, received):
+def test_invalid_received_address_does_not_block_other_pings(registrar, received):
     binding = Binding(b"sip:door@192.168.1.9")
     binding.received, binding.socket, binding.flags = received, LISTENER, BEHIND_NAT
     registrar.editor.add(AOR, binding, NOW, NOW * 1_000)
@@ -111,7 +111,7 @@ def test_a_row_that_names_no_address_costs_no_other_phone_its_ping(registrar, re
     assert len(Round(registrar).play(2 * INTERVAL)) == 1
 
 
-def test_a_permanent_contact_is_called_last_and_stays(registrar):
+def test_unresponsive_permanent_contact_is_tried_last_but_kept(registrar):
     binding = Binding(b"sip:door@192.168.1.9")
     binding.received, binding.socket, binding.flags = b"203.0.113.1:5060", LISTENER, BEHIND_NAT
     registrar.editor.add(AOR, binding, NOW, NOW * 1_000)
@@ -119,8 +119,8 @@ def test_a_permanent_contact_is_called_last_and_stays(registrar):
     assert [phone.q for phone in lookup(registrar.table, AOR, "", NOW)] == [-1]
 
 
-def test_who_is_not_pinged(registrar):
-    registrar.register(b"Contact: <sip:alice@198.51.100.7>")  # it is where it says
+def test_public_removed_expired_and_foreign_socket_contacts_get_no_ping(registrar):
+    registrar.register(b"Contact: <sip:alice@198.51.100.7>")  # not behind NAT
     registrar.register(CONTACT, to=b"<sip:gone@example.com>", call_id=b"c2")
     registrar.register(CONTACT + b";expires=0", to=b"<sip:gone@example.com>", call_id=b"c2", cseq=2)
     over = {"to": b"<sip:over@example.com>", "call_id": b"c3", "now": NOW - 60}
@@ -128,18 +128,18 @@ def test_who_is_not_pinged(registrar):
     clock = Round(registrar)
     assert clock.play(2 * INTERVAL) == []
     clock.pings.listeners = {b"192.0.2.9:5060": 0}
-    add(registrar, b"elsewhere@example.com")  # its NAT would not let in what another socket sends
+    add(registrar, b"elsewhere@example.com")  # its NAT would drop packets from another socket
     assert clock.play(3 * INTERVAL) == []
 
 
-def test_a_connection_needs_no_ping(registrar):
+def test_tcp_contact_is_not_pinged(registrar):
     registrar.source = address_by(registrar.source, TCP, 7)
     registrar.register(CONTACT)
     assert registrar.bindings()[0].received == b"198.51.100.7:5060;transport=tcp;flow=7"
     assert Round(registrar).play(3 * INTERVAL) == []
 
 
-def test_evenly_and_each_once(registrar):
+def test_pings_are_spread_evenly_and_sent_once_per_interval(registrar):
     for number in range(90):
         add(registrar, b"u%d@example.com" % number)
     clocks = [Round(registrar) for _ in range(3)]
@@ -153,17 +153,17 @@ def test_evenly_and_each_once(registrar):
     assert max(each_second.values()) < 12  # 3 on average
 
 
-def test_a_node_that_takes_over_begins_no_burst(registrar):
+def test_failover_or_stall_causes_no_ping_burst(registrar):
     for number in range(90):
         add(registrar, b"u%d@example.com" % number)
     clock = Round(registrar)
     clock.now_ms += 100 * 1_000 + 17
     assert len(clock.play(1)) < 12
-    clock.now_ms += 3 * INTERVAL * 1_000 + 5_000  # it stood still
+    clock.now_ms += 3 * INTERVAL * 1_000 + 5_000  # the worker was stalled
     assert len(clock.play(1)) < 12
 
 
-def test_who_shares_the_work_from_now_on_leaves_the_others_theirs(registrar):
+def test_changed_worker_share_causes_no_ping_burst(registrar):
     for number in range(90):
         add(registrar, b"u%d@example.com" % number)
     clock = Round(registrar)
@@ -172,7 +172,7 @@ def test_who_shares_the_work_from_now_on_leaves_the_others_theirs(registrar):
     assert len(clock.play(1, share=1, shares=2)) < 12
 
 
-def test_who_misses_three_is_called_last_until_it_speaks(registrar):
+def test_contact_missing_three_pings_is_tried_last_until_it_responds(registrar):
     registrar.register(CONTACT)
     clock = Round(registrar)
     clock.play(INTERVAL)
@@ -195,11 +195,11 @@ def test_who_misses_three_is_called_last_until_it_speaks(registrar):
     assert lookup(registrar.table, AOR, "INVITE", NOW)[0].q == 1000
 
 
-def test_who_is_silent_goes_when_its_refresh_is_overdue(registrar):
+def test_unresponsive_contact_is_removed_when_its_refresh_is_overdue(registrar):
     registrar.register(CONTACT, b"Expires: 7200")
     clock = Round(registrar)
     clock.play(7120, answering=False)
-    other = Round(registrar)  # a worker that knows no more than that it was silent
+    other = Round(registrar)  # a new worker that sees only the stored flag
     other.now_ms = clock.now_ms
     assert len(other.play(2 * INTERVAL, answering=False)) == 2
     assert len(registrar.bindings()) == 1
@@ -226,12 +226,12 @@ def test_without_a_tag_each_node_pings_its_own(registrar, node, pings):
     assert len(Round(registrar, ClusterPage.create(None, node, ())).play(2 * INTERVAL)) == pings
 
 
-def test_answers_to_others(registrar):
+def test_responses_with_other_branches_are_not_ping_responses(registrar):
     pings = NatPings(registrar.table, registrar.editor, LISTENERS)
     others = (b"z9hG4bKnat0000000x", b"z9hG4bKcat01234567", b"z9hG4bK" + b"0" * 32)
     for branch in (b"", b"z9hG4bKnat", b"z9hG4bKnat0123456789", *others):
         assert not pings.answered(branch, 0)
-    assert pings.answered(b"z9hG4bKnat01234567", 0)  # of a round that nobody remembers
+    assert pings.answered(b"z9hG4bKnat01234567", 0)  # from a ping round that is no longer tracked
     assert pings.hear([200 << 32 | 7], 0) == [7], "another worker may know it"
 
 
@@ -240,7 +240,7 @@ def answer(status: bytes = b"299", number: bytes = b"0fffff2a", end: bytes = b";
     return b"SIP/2.0 %b Everything is fine\r\n%b\r\n" % (status, via)
 
 
-def test_whose_answer_it_is():
+def test_ping_response_is_recognized_by_its_branch():
     ours = 299 << 32 | 0x0FFFFF2A
     assert pong_of(answer()) == ours
     assert pong_of(answer(number=b"f" * 8)) == 299 << 32 | 0xFFFFFFFF
@@ -253,20 +253,21 @@ def test_whose_answer_it_is():
 @pytest.mark.parametrize(
     ("part", "form", "taken"),
     [
-        ("status", b"%b99", b"123456"),  # it is counted without another look
+        ("status", b"%b99", b"123456"),  # the status is counted without further parsing
         ("status", b"2%b9", b"0123456789"),
         ("status", b"29%b", b"0123456789"),
-        ("number", b"%bfffff2a", b"0123456789abcdef"),  # others we do not write:
-        ("number", b"0fffff2%b", b"0123456789abcdef"),  # whoever reads the whole Via decides
+        # sipherd generates only lowercase hex digits;
+        ("number", b"%bfffff2a", b"0123456789abcdef"),
+        ("number", b"0fffff2%b", b"0123456789abcdef"),  # anything else goes to the full Via parser
         ("end", b"%b", b"\r;"),
     ],
 )
-def test_what_the_answer_to_a_ping_consists_of(part, form, taken):
+def test_bytes_accepted_in_a_ping_response(part, form, taken):
     each = [pong_of(answer(**{part: form % bytes([byte])})) for byte in range(256)]
     assert bytes(byte for byte in range(256) if each[byte] >= 0) == taken
 
 
-def test_a_record_that_somebody_holds_costs_no_other_phone_its_ping(registrar):
+def test_locked_record_does_not_block_other_pings(registrar):
     add(registrar, AOR)
     add(registrar, b"bob@example.com")
     clock = Round(registrar)
@@ -278,7 +279,7 @@ def test_a_record_that_somebody_holds_costs_no_other_phone_its_ping(registrar):
     assert before == 10
 
 
-def test_nor_does_it_keep_answers_from_being_heard(registrar):
+def test_locked_record_does_not_block_ping_responses(registrar):
     registrar.register(CONTACT)
     clock, table = Round(registrar), registrar.table
     *_, (ping, _, _) = clock.play(6 * INTERVAL, answering=False)

@@ -1,4 +1,4 @@
-"""Random REGISTERs against a model that says RFC 3261 §10.3 in a dozen lines."""
+"""Random REGISTER sequences, checked against a small model of RFC 3261 §10.3."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ class Bound(NamedTuple):
 class Step(NamedTuple):
     call_id: int
     cseq: int
-    contacts: dict[int, int] | None  # contact -> seconds; None = the star
+    contacts: dict[int, int] | None  # contact -> seconds; None means Contact: *
     later: int
 
 
@@ -83,7 +83,7 @@ def lines(step: Step) -> list[bytes]:
 
 
 @given(st.lists(STEPS, max_size=25))
-def test_against_the_model(steps):
+def test_registrar_matches_the_model(steps):
     with TemporaryDirectory() as folder:
         path = str(Path(folder) / "location.table")
         table = OvertakenTable.create(path, 10)

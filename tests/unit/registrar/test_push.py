@@ -1,4 +1,4 @@
-"""Phones that a push wakes: how they are known, and who gets to see their tokens (RFC 8599)."""
+"""Push notification bindings: how they are matched, and token privacy (RFC 8599)."""
 
 import string
 import struct
@@ -28,14 +28,14 @@ def phones(registrar):
     return registrar
 
 
-def test_the_token_is_kept_and_shown_to_nobody(phones):
+def test_token_is_stored_but_not_exposed(phones):
     result = phones.register(contact(), EXPIRES)
     assert result.status == 200
     assert b"00fc13ad" not in result.headers
     (binding,) = phones.bindings()
     assert binding.contact == b"sip:103@10.0.0.7:5060;transport=tcp;wakes"
     assert binding.later[PUSH] == TOKEN
-    assert binding.expires == NOW + WEEK  # however short others' lives are
+    assert binding.expires == NOW + WEEK  # nat_expires does not apply
     assert b"00fc13ad" not in repr(binding).encode()
     (target,) = lookup(phones.table, AOR, "INVITE", NOW)
     last = struct.pack("<II", 1, NOW) + b"198.51.100.7:40000" + b"c1@phone"
@@ -43,13 +43,13 @@ def test_the_token_is_kept_and_shown_to_nobody(phones):
     assert target.sleeper.name == b"02e051b38397938a", "as other nodes know it"
 
 
-def test_no_phone_sleeps_for_longer_than_it_may(phones):
+def test_push_binding_expiry_is_capped(phones):
     longer = contact(more=b";expires=%d" % (2 * WEEK))
     phones.register(longer, contact(b"10.0.0.8", b""), b"Expires: 300")
     assert [each.expires - NOW for each in phones.bindings()] == [WEEK, 60]
 
 
-def test_a_phone_that_comes_back_takes_its_own_place(phones):
+def test_same_token_from_a_new_address_replaces_the_binding(phones):
     phones.register(contact(), EXPIRES)
     phones.source = Address.parse(b"203.0.113.9", 50_000)
     phones.register(contact(b"10.1.1.1:5080"), EXPIRES, call_id=b"another")
@@ -58,7 +58,7 @@ def test_a_phone_that_comes_back_takes_its_own_place(phones):
     assert binding.received == b"203.0.113.9:50000"
 
 
-def test_another_token_is_another_phone_or_the_same_contact(phones):
+def test_new_token_adds_a_binding_unless_the_contact_is_the_same(phones):
     phones.register(contact(), EXPIRES)
     phones.register(contact(b"10.1.1.1:5080", PARAMS + b"ff"), EXPIRES, call_id=b"another")
     assert len(phones.bindings()) == 2
@@ -71,7 +71,7 @@ def test_each_contact_of_a_request_has_its_own_token(phones):
     assert [each.later[PUSH] for each in phones.bindings()] == [TOKEN, TOKEN + b"ff"]
 
 
-def test_who_refuses_nobody_for_a_brief_time_makes_no_exception(phones):
+def test_short_expires_raise_applies_to_push_bindings_too(phones):
     phones.use(push=PushRules((b"apns",), WEEK), short_expires="raise")
     assert phones.register(contact(), b"Expires: 259").status == 200
 
@@ -83,8 +83,8 @@ def test_a_phone_with_a_token_may_have_two_flows(phones):
     assert [each.reg_id for each in phones.bindings()] == [1, 2]
 
 
-def test_the_instance_names_only_who_has_a_token_and_gives_none(phones):
-    """Of a phone with several lines, each may have its own."""
+def test_removal_by_instance_matches_only_a_push_binding(phones):
+    """Each line of a multi-line phone may have its own token."""
     instance, place = b';+sip.instance="<urn:uuid:A>"', b"10.0.0.7:5060"
     lines = {b"a": b"", b"b": PARAMS, b"c": PARAMS + b"ff"}
     for user, params in lines.items():
@@ -98,7 +98,7 @@ def test_the_instance_names_only_who_has_a_token_and_gives_none(phones):
     assert [each[4:5] for each in phones.contacts()] == [b"a", b"c"]
 
 
-def test_a_removal_without_the_token(phones):
+def test_push_binding_can_be_removed_without_its_token(phones):
     phones.register(contact(), EXPIRES)
     phones.register(contact(params=b";pn-provider=apns"), b"Expires: 0", cseq=2)
     assert phones.bindings() == []
@@ -113,7 +113,7 @@ def test_a_removal_without_the_token(phones):
         (b"", b";pn-type=Apple;app-id=TEAM.com.example.phone.voip;pn-tok=00fc13ad", True),
     ],
 )
-def test_a_removal_from_elsewhere_is_known_by_the_instance_or_token(
+def test_removal_from_a_new_address_is_matched_by_instance_or_token(
     phones, instance, params, is_known
 ):
     phones.register(contact(more=instance), EXPIRES)
@@ -129,7 +129,7 @@ def test_a_removal_from_elsewhere_is_known_by_the_instance_or_token(
         (PARAMS.replace(b"pn-param", b"PN-Param").replace(b"pn-prid", b"Pn-PRID"), TOKEN),
         (PARAMS + b"==;PN-Silent=1", TOKEN + b"=="),
         (PARAMS.replace(b".voip", b"%2Evoip"), TOKEN.replace(b".voip", b"%2Evoip")),
-        (b";pn-param=TEAM.com.example;pn-prid=00fc13ad", None),  # of which service?
+        (b";pn-param=TEAM.com.example;pn-prid=00fc13ad", None),  # no provider
         (b";app-id=1;pn-type=apple;pn-tok=AB12;pn-msg-str=a;pn-call-str=b", b"apns 1 AB12"),
         (
             b";app-id=1;pn-type=android;pn-tok=AB12;pn-timeout=0;pn-silent=1;pn-purr=x",
@@ -140,7 +140,7 @@ def test_a_removal_from_elsewhere_is_known_by_the_instance_or_token(
         (b";pn-provider=fcm;pn-param=1;pn-prid=" + b"a" * 1_018, b"fcm 1 " + b"a" * 1_018),
     ],
 )
-def test_what_makes_a_token(phones, params, token):
+def test_token_is_built_from_the_pn_parameters(phones, params, token):
     assert phones.register(contact(params=params), EXPIRES).status == 200
     (binding,) = phones.bindings()
     assert binding.contact == b"sip:103@10.0.0.7:5060;transport=tcp" + b";wakes" * (
@@ -149,7 +149,7 @@ def test_what_makes_a_token(phones, params, token):
     assert binding.later.get(PUSH) == token
 
 
-def test_who_asks_is_told_which_services_there_are(phones):
+def test_capability_query_returns_the_supported_push_services(phones):
     for asked, told in (
         (b";pn-provider", b'*;+sip.pns="apns"|*;+sip.pns="fcm"'),
         (b";pn-provider=fcm", b'*;+sip.pns="fcm"'),
@@ -163,7 +163,7 @@ def test_who_asks_is_told_which_services_there_are(phones):
     assert (binding.later.get(PUSH), binding.expires) == (None, NOW + 60), "it is a usual phone"
 
 
-def test_who_asks_is_told_of_its_path_and_its_contact_too(phones):
+def test_capability_query_response_also_has_contact_and_path(phones):
     asking = contact(params=b";pn-provider=fcm").replace(b"103", b"103;pn-tok=a")
     path = b"Path: <sip:edge;lr>\r\nSupported: path"
     headers = phones.register(asking, path).headers
@@ -173,14 +173,14 @@ def test_who_asks_is_told_of_its_path_and_its_contact_too(phones):
     )
 
 
-def test_who_renews_by_itself_is_told_when(phones):
+def test_pnsreg_contact_is_told_when_to_refresh(phones):
     former = contact(b"10.0.0.6:5060", more=b";expires=0")
     headers = phones.register(contact(more=b";+sip.pnsreg"), former, EXPIRES).headers
     assert b'Feature-Caps: *;+sip.pns="apns";+sip.pnsreg="130"\r\n' in headers
     assert b"pnsreg" not in phones.register(contact(), EXPIRES, cseq=2).headers
 
 
-def test_what_cannot_be_is_refused(phones):
+def test_invalid_push_registrations_are_rejected(phones):
     result = phones.register(contact(params=b";pn-provider=acme;pn-prid=1"))
     assert (result.status, result.reason) == (555, b"Push Notification Service Not Supported")
     result = phones.register(contact(), b"Expires: 259")
@@ -192,8 +192,8 @@ def test_what_cannot_be_is_refused(phones):
     assert phones.bindings() == []
 
 
-def test_what_a_token_consists_of(phones):
-    """It goes into addresses and headers."""
+def test_characters_allowed_in_a_token(phones):
+    """Tokens are inserted into URLs and headers."""
     taken = b""
     for byte in range(256):
         params = b";pn-provider=apns;pn-param=TEAM.a;pn-prid=%%%02x" % byte
@@ -203,7 +203,7 @@ def test_what_a_token_consists_of(phones):
     assert taken.decode() == f"!$&*+,-./{string.digits}:;=?@{letters}~"
 
 
-def test_a_phone_that_gives_its_token_up_keeps_its_contact(phones):
+def test_refresh_without_a_token_keeps_the_contact_and_drops_the_token(phones):
     phones.register(contact(), EXPIRES)
     assert b"Feature-Caps" not in phones.register(contact(params=b""), EXPIRES, cseq=2).headers
     (binding,) = phones.bindings()
@@ -211,28 +211,29 @@ def test_a_phone_that_gives_its_token_up_keeps_its_contact(phones):
     assert binding.contact == b"sip:103@10.0.0.7:5060;transport=tcp"
 
 
-def test_a_phone_from_before_pushes_is_woken_from_its_next_refresh_on(registrar):
+def test_existing_binding_gets_its_token_once_push_is_enabled(registrar):
     for cseq, push in enumerate((None, PushRules((b"apns",), WEEK)), 1):
         registrar.use(push=push)
         registrar.register(contact(b"198.51.100.7"), EXPIRES, cseq=cseq)
     assert [each.later.get(PUSH) for each in registrar.bindings()] == [TOKEN]
 
 
-def test_without_push_contacts_stay_as_they_are(registrar):
-    registrar.register(contact(params=PARAMS + b";wakes"), EXPIRES)  # as if we had one
+def test_contacts_are_unchanged_when_push_is_disabled(registrar):
+    # imitates the marker that sipherd adds
+    registrar.register(contact(params=PARAMS + b";wakes"), EXPIRES)
     assert registrar.contacts() == [b"sip:103@10.0.0.7:5060;transport=tcp%b;wakes" % PARAMS]
     (target,) = lookup(registrar.table, AOR, "INVITE", NOW)
     assert target.sleeper is None
 
 
-def test_nobody_gets_the_token_of_another(phones):
+def test_wakes_parameter_does_not_copy_another_users_token(phones):
     phones.register(contact(), EXPIRES)
     eve = {"to": b"<sip:eve@example.com>", "call_id": b"eve"}
     assert phones.register(contact(params=b";wakes"), **eve).status == 200
     assert PUSH not in phones.bindings(b"eve@example.com")[0].later
 
 
-def test_a_request_repeated_changes_nothing(phones):
+def test_retransmitted_register_changes_nothing(phones):
     phones.register(contact(), EXPIRES)
     before = phones.bindings()
     assert phones.send(register(contact(), EXPIRES)).status == 200
@@ -240,7 +241,7 @@ def test_a_request_repeated_changes_nothing(phones):
 
 
 @pytest.mark.parametrize("wanted", [b"", b";q=0.5", b";q=0"])
-def test_a_phone_that_answers_no_pings_sleeps(phones, wanted):
+def test_unresponsive_push_contact_keeps_its_q_and_is_marked_lost(phones, wanted):
     phones.register(contact(more=wanted), EXPIRES)
     (awake,) = lookup(phones.table, AOR, "INVITE", NOW)
     uri = b"sip:103@10.0.0.7:5060;transport=tcp;wakes"
@@ -266,7 +267,7 @@ APP, REMOTE, VOIP = b"TEAM123456.org.example", ("org.example", "AA"), ("org.exam
         (APP, b"AA:remote", REMOTE, REMOTE),
     ],
 )
-def test_each_form_of_tokens_that_linphone_registers(param, prid, call, message):
+def test_linphone_token_formats(param, prid, call, message):
     sleeper = Sleeper(AOR, b" ".join((b"apns", param, prid)), b"")
     for event, (app, token) in (("call", call), ("cancel", call), ("message", message)):
         wanted = {"provider": "apns", "param": f"TEAM123456.{app}", "prid": token}
@@ -290,12 +291,12 @@ def test_each_form_of_tokens_that_linphone_registers(param, prid, call, message)
         (b"webpush  https%3A%2F%2Fh%2Fa", ("webpush", "", "https://h/a")),
     ],
 )
-def test_tokens_from_before_the_rfc_and_of_others(token, wanted):
+def test_legacy_and_other_token_formats(token, wanted):
     assert tuple(Sleeper(AOR, token, b"").destination("call").values()) == wanted
 
 
 @pytest.mark.parametrize(("asked", "left"), [(WEEK, 7200), (300, 300)])
-def test_a_phone_whose_token_is_void_lives_no_longer_than_others(phones, asked, left):
+def test_invalidated_token_shortens_the_binding_to_the_normal_expiry(phones, asked, left):
     phones.register(contact(), b"Expires: %d" % asked)
     (before,) = phones.bindings()
     untouched = phones.table.snapshot(AOR)
@@ -309,7 +310,7 @@ def test_a_phone_whose_token_is_void_lives_no_longer_than_others(phones, asked, 
     assert after == before
 
 
-def test_a_phone_is_registered_for_long_enough_to_be_woken(phones):
+def test_push_binding_has_a_minimum_expiry(phones):
     assert phones.register(contact(), b"Expires: 260").status == 200
     phones.use(push=phones.rules.push, short_expires="raise")
     phones.register(contact(), b"Expires: 61", cseq=2)

@@ -1,4 +1,4 @@
-"""Two nodes' records of one AoR have one union, whatever the order (R11)."""
+"""Merging two nodes' records of an AoR gives the same result in any order (R11)."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ BINDINGS = st.builds(
 
 
 def as_record(bindings: list[Binding]) -> bytes:
-    """A record with each flow or contact once."""
+    """Return a record in which each flow or contact appears once."""
     names = {name_of(one): one for one in bindings}
     everything = names.get(ALL_CONTACTS)
     if everything is not None:
@@ -59,11 +59,11 @@ RECORDS = st.lists(BINDINGS, min_size=1, max_size=4).map(as_record)
 
 
 def same(a: bytes, b: bytes) -> bool:
-    """Whether two records hold the same, in whatever order."""
+    """Return True if two records hold the same bindings, in any order."""
     return sorted(encode([one]) for one in decode(a)) == sorted(encode([one]) for one in decode(b))
 
 
-def test_a_tombstone_of_all_takes_what_its_node_never_heard_of():
+def test_wildcard_tombstone_removes_older_bindings_its_node_never_saw():
     everything = encode([binding(ALL_CONTACTS, version=5, flags=REMOVED, expires=1)])
     old, new = binding(b"sip:a", version=4), binding(b"sip:b", version=6)
     assert FORM.stamps(everything)[0] == FORM.stamps(encode([old]))[1] == 0
@@ -73,17 +73,18 @@ def test_a_tombstone_of_all_takes_what_its_node_never_heard_of():
     assert [one.contact for one in decode(both)] == [ALL_CONTACTS, b"sip:b"]
     assert FORM.merge(both, encode([old])) is both
     assert FORM.prune(both, 1, 0, 0, 6) == encode([new])
-    for origin, left in ((1, 1), (2, 2)):  # of one version, the origin says what came first
+    for origin, left in ((1, 1), (2, 2)):  # for equal versions, the origin decides the order
         star = encode([binding(ALL_CONTACTS, origin=2, flags=REMOVED)])
         assert len(decode(FORM.merge(encode([binding(origin=origin)]), star))) == left
     stale = encode([*decode(everything), old])
     assert FORM.merge(encode([binding(b"sip:c", 3)]), stale) == everything
     assert FORM.merge(stale, encode([binding(b"sip:c", 3)])) == everything
-    by_hand = encode([binding(ALL_CONTACTS, version=5)])  # that is a contact, and stands for none
+    # without REMOVED it is a plain contact, not a wildcard
+    by_hand = encode([binding(ALL_CONTACTS, version=5)])
     assert len(decode(FORM.merge(encode([old]), by_hand))) == 2
 
 
-def test_of_two_states_the_version_counts_then_the_origin_then_the_removal():
+def test_merge_orders_by_version_then_origin_then_removal():
     states = (1, 3, REMOVED, b"z"), (2, 1, REMOVED, b"z"), (2, 2, 0, b"z"), (2, 2, REMOVED, b"a")
     records = [
         encode([binding(version=version, origin=origin, flags=flags, call_id=call_id)])
@@ -113,7 +114,7 @@ def test_merge_is_idempotent(a, b):
 
 
 @given(RECORDS, RECORDS)
-def test_the_union_is_sound_and_loses_nothing(a, b):
+def test_merged_record_is_valid_and_loses_nothing(a, b):
     merged = FORM.merge(a, b)
     assert FORM.sound(merged)
     assert FORM.newest(a) == max(one.version for one in decode(a))
@@ -131,7 +132,7 @@ def test_the_union_is_sound_and_loses_nothing(a, b):
 
 
 @given(RECORDS, RECORDS)
-def test_stamps_tell_versions_apart_and_not_orders(a, b):
+def test_stamps_depend_on_versions_but_not_on_order(a, b):
     assert FORM.stamps(encode(decode(a)[::-1])) == FORM.stamps(a)
 
     def essence(record: bytes) -> set[tuple[object, ...]]:
@@ -144,7 +145,7 @@ def test_stamps_tell_versions_apart_and_not_orders(a, b):
 
 
 @given(RECORDS, RECORDS, st.binary(max_size=200))
-def test_a_brief_record_is_restored_where_its_strings_are(a, b, noise):
+def test_brief_record_is_restored_only_from_matching_strings(a, b, noise):
     brief = FORM.brief(a, FORM.rest(a))
     assert FORM.sound(brief)
     assert FORM.newest(brief) == FORM.newest(a)
@@ -158,15 +159,15 @@ def test_a_brief_record_is_restored_where_its_strings_are(a, b, noise):
 
 
 @given(st.binary(min_size=64, max_size=160))
-def test_no_brief_record_is_believed_unseen(noise):
+def test_random_brief_record_never_restores_to_an_invalid_record(noise):
     ours = encode([binding()])
     for body in (b"\2" + noise, b"\2\1" + bytes(2) + (72).to_bytes(4, "little") + noise[:64]):
         if FORM.sound(body):
             assert FORM.restored(body, ours) is None or FORM.sound(FORM.restored(body, ours))
 
 
-def test_a_brief_record_is_of_a_refresh():
-    """What it needs that the other has: the strings, and nothing else."""
+def test_refresh_is_encoded_as_a_brief_record():
+    """The receiver needs only the same strings to restore it."""
     ours = encode([binding(b"sip:a", 5, expires=100), binding(b"sip:b", 5)])
     theirs = encode([binding(b"sip:a", 9, expires=900), binding(b"sip:b", 5)])
     assert FORM.rest(ours) == FORM.rest(theirs)
@@ -178,7 +179,7 @@ def test_a_brief_record_is_of_a_refresh():
     assert FORM.restored(FORM.brief(moved, FORM.rest(moved)), ours) is None
 
 
-def test_what_is_no_brief_record():
+def test_malformed_brief_records_are_rejected():
     def brief(*versions: int) -> bytes:
         record = encode([binding(b"sip:%d" % n, version) for n, version in enumerate(versions)])
         return FORM.brief(record, FORM.rest(record))
@@ -191,7 +192,7 @@ def test_what_is_no_brief_record():
     assert [FORM.sound(each) for each in (good, *wrong)] == [True] + [False] * len(wrong)
 
 
-def test_lengths_that_lie_are_found_when_a_record_is_restored():
+def test_wrong_string_lengths_are_detected_on_restore():
     ours = encode([binding(b"sip:a", 5)])
     brief = bytearray(FORM.brief(ours, FORM.rest(ours)))
     brief[8 + 38] = 200  # the length of the contact
@@ -199,13 +200,13 @@ def test_lengths_that_lie_are_found_when_a_record_is_restored():
     assert FORM.restored(bytes(brief), ours) is None
 
 
-def test_what_cannot_be_read_is_replaced():
+def test_unreadable_record_loses_the_merge():
     good = encode([binding()])
     assert FORM.merge(b"broken", good) is good
     assert FORM.merge(good, b"broken") is good
 
 
-def test_unsound_records_are_refused():
+def test_malformed_records_are_rejected():
     good = encode([binding()])
     assert FORM.sound(good)
     for wrong in (
@@ -220,7 +221,7 @@ def test_unsound_records_are_refused():
         assert not FORM.sound(wrong)
 
 
-def test_pruning_takes_what_ran_out_here_later_what_ran_out_elsewhere():
+def test_prune_gives_bindings_of_other_nodes_a_grace_period():
     record = encode(
         [
             binding(b"sip:mine", origin=1, expires=100),
@@ -241,8 +242,8 @@ def test_pruning_takes_what_ran_out_here_later_what_ran_out_elsewhere():
     assert FORM.prune(encode([binding(expires=9)]), 1, 10, 5, 0) is None
 
 
-def test_what_a_peers_state_makes_of_ours():
-    """Only where the result has something of both do peers lack it."""
+def test_joining_a_peer_record_with_the_local_one():
+    """Peers need the result only if it contains parts of both records."""
     form, horizon = BindingsCodec(), (1, 102, 5, 0)
     old, new, other = (encode([binding(*each)]) for each in ((b"a", 1), (b"a", 2), (b"b", 1)))
     both = encode([binding(b"a", 2), binding(b"b", 1)])
@@ -252,14 +253,14 @@ def test_what_a_peers_state_makes_of_ours():
         (new, old, None, False),
         (old, new, new, False),
         (old, form.brief(new, form.rest(new)), new, False),
-        (None, mine, None, False),  # it has run out,
-        (None, theirs, theirs, False),  # and that of another node has its grace
+        (None, mine, None, False),  # expired
+        (None, theirs, theirs, False),  # another node's binding has a grace period
     ):
         assert (joined(form, ours, told, horizon), form.mixed) == (becomes, mixed)
     assert [form.names(key) for key in (b"", b"a")] == [False, True]
 
 
-def test_of_too_many_bindings_the_dead_go_first():
+def test_tombstones_are_dropped_first_when_there_are_too_many_bindings():
     half = MOST_BINDINGS // 2 + 1
     ours = encode([binding(b"sip:%03d" % n, 9) for n in range(half)])
     theirs = encode([binding(b"sip:%03d" % n, 10, flags=REMOVED) for n in range(half, 2 * half)])
@@ -270,14 +271,14 @@ def test_of_too_many_bindings_the_dead_go_first():
     assert ALL_CONTACTS in [one.contact for one in kept], "or what it removed would come back"
 
 
-def test_of_too_many_of_one_version_all_nodes_keep_the_same_in_the_order_of_their_names():
+def test_excess_bindings_of_equal_version_are_dropped_deterministically():
     ours = encode([binding(b"sip:%03d" % n, origin=1) for n in range(200)])
     theirs = encode([binding(b"sip:%03d" % n, origin=2) for n in range(200, 400)])
     kept = [one.contact for one in decode(FORM.merge(ours, theirs))]
     assert kept == [b"sip:%03d" % n for n in (*range(MOST_BINDINGS - 200), *range(200, 400))]
 
 
-def test_a_union_that_no_slot_would_hold_keeps_the_live_and_the_newest():
+def test_oversized_merge_keeps_live_bindings_and_the_newest_tombstones():
     dead = [binding(b"sip:%d-" % n + b"x" * 480, n + 1, flags=REMOVED) for n in range(120)]
     alive = [binding(b"sip:me", 1)]
     merged = FORM.merge(encode(dead[:60] + alive), encode(dead[60:]))
@@ -289,13 +290,13 @@ def test_a_union_that_no_slot_would_hold_keeps_the_live_and_the_newest():
     assert versions == list(range(120 - len(versions) + 1, 121))
 
 
-def test_later_fields_go_where_their_contact_goes():
+def test_extension_fields_stay_with_their_contact():
     one, two, three = binding(b"sip:1", 5), binding(b"sip:2", 6), binding(b"sip:3", 7)
     one.later, three.later = {b"colour": b"red"}, {b"colour": b"blue" * 100}
     merged = FORM.merge(encode([one, two]), encode([three, binding(b"sip:2", 8)]))
     assert [each.later for each in decode(merged)] == [one.later, {}, three.later]
     assert FORM.sound(merged)
-    without = binding(b"sip:1", 5)  # as a node of 0.1.0 hands it on
+    without = binding(b"sip:1", 5)  # as forwarded by a 0.1.0 node
     assert decode(FORM.merge(encode([without]), encode([one])))[0].later == one.later
     assert decode(FORM.merge(encode([one]), encode([without])))[0].later == one.later
     broken = encode([one])[:-1] + b"red and more"

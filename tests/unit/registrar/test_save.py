@@ -1,4 +1,4 @@
-"""RFC 3261 §10.3 step by step, against a real table."""
+"""REGISTER processing (RFC 3261 §10.3), step by step against a real table."""
 
 import pytest
 
@@ -37,7 +37,7 @@ def test_first_registration(registrar):
     binding.expires, binding.modified, binding.version = NOW + 1800, NOW, NOW * 1000 << 16
     binding.socket, binding.origin, binding.instance = LISTENER, 1, INSTANCE[15:-1]
     binding.later = {SINCE: b"%d" % NOW}
-    assert registrar.bindings() == [binding]  # and no `received`: it is where it says
+    assert registrar.bindings() == [binding]  # no `received`, because it is not behind NAT
     assert registrar.table.units == 1
     assert registrar.table.expires_at(AOR) == NOW + 1800
 
@@ -56,10 +56,10 @@ def test_a_refresh_rewrites_what_changed_only(registrar):
     before.expires, before.modified = after.expires, after.modified
     assert before == after
     assert registrar.table.expires_at(AOR) == NOW + 4600
-    registrar.clock = HybridClock()  # as another worker has it, and behind
+    registrar.clock = HybridClock()  # as in another worker whose clock is behind
     registrar.register(*lines, cseq=3)
     assert registrar.bindings()[0].version > after.version
-    registrar.use(tag=b"vip")  # by a reload
+    registrar.use(tag=b"vip")  # as after a reload
     registrar.register(*lines, cseq=4)
     assert registrar.bindings()[0].tag == b"vip"
     registrar.use()
@@ -80,7 +80,7 @@ def test_a_refresh_rewrites_what_changed_only(registrar):
         ({}, (b"Contact: <sip:%61lice@198.51.100.7>", b"User-Agent: a"), "contact"),
     ],
 )
-def test_a_refresh_with_another_text_replaces_the_binding(registrar, fields, lines, changed):
+def test_refresh_with_changed_strings_replaces_the_binding(registrar, fields, lines, changed):
     registrar.register(C1, b"User-Agent: a")
     (before,) = registrar.bindings()
     assert registrar.register(*lines, cseq=2, now=NOW + 9, **fields).status == 200
@@ -106,13 +106,11 @@ def test_a_refresh_with_another_text_replaces_the_binding(registrar, fields, lin
         ((b"198.51.100.7", 5060), b"sip:198.51.100.7@198.51.100.7", b"", b""),
         ((b"198.51.100.7", 5060), b"sip:a@198.51.100.7:0", b"", b"198.51.100.7:5060"),
         ((b"198.51.100.7", 5060), b"sip:a@198.51.100.7:5060;line=a:0", b"", b""),
-        # by another proxy, whose address says nothing of the phone's
+        # via another proxy, whose address says nothing about the phone's
         ((b"198.51.100.7", 5060), b"sip:a@10.0.0.1", b"\r\nVia: SIP/2.0/UDP 10.0.0.1", b""),
     ],
 )
-def test_where_the_register_came_from_is_kept_of_phones_behind_nat(
-    registrar, source, contact, via, received
-):
+def test_source_address_is_stored_for_phones_behind_nat(registrar, source, contact, via, received):
     registrar.source = Address.parse(*source)
     for cseq in (1, 2):
         request = register(b"Contact: <" + contact + b">", cseq=cseq)
@@ -122,7 +120,7 @@ def test_where_the_register_came_from_is_kept_of_phones_behind_nat(
         assert (binding.received, binding.flags) == (received, int(received != b""))
 
 
-def test_a_via_names_its_port_or_5060(registrar):
+def test_via_port_defaults_to_5060_for_nat_detection(registrar):
     for cseq, (named, port) in enumerate(((b"", 5060), (b":5080", 5080)), 1):
         registrar.source = Address.parse(b"198.51.100.7", port)
         via = b"198.51.100.7%b;rport;" % named
@@ -139,10 +137,11 @@ def test_a_via_names_its_port_or_5060(registrar):
         (b"[2001:db8:0:1::8]:5060", b"", False),
         (b"198.51.100.7:5060", b"", False),
         (b"[2001:db8:0:1::7]:5060", b":5060", True),
-        (b"[2001:db8:0:1::7]:5060", b":0", False),  # a port, and that in the address is none
+        # an explicit port; the :0 inside the address is not one
+        (b"[2001:db8:0:1::7]:5060", b":0", False),
     ],
 )
-def test_an_ipv6_phone_is_no_nat(registrar, sent_by, port, is_known):
+def test_nat_detection_with_ipv6(registrar, sent_by, port, is_known):
     registrar.source = Address.parse(b"2001:db8:0:1::7", 5060)
     data = register(b"Contact: <sip:a@[2001:db8:0:1::7]%b>" % port).data
     registrar.send(parse(data.replace(b"198.51.100.7:5060", sent_by)))
@@ -150,7 +149,7 @@ def test_an_ipv6_phone_is_no_nat(registrar, sent_by, port, is_known):
     assert binding.received == (b"" if is_known else registrar.source.reach)
 
 
-def test_fetch(registrar):
+def test_register_without_contact_fetches_the_bindings(registrar):
     assert registrar.register().headers == b""
     registrar.register(C1, C2 + b";expires=600")
     result = registrar.register(cseq=9, now=NOW + 599)
@@ -185,10 +184,12 @@ def test_several_contacts_one_line_or_many(registrar):
         ({"default_expires": 1000}, (C1, b"Expires: soon"), 3600),  # RFC 3261 §20.19
         ({"default_expires": 1000}, (C1 + b";expires=soon",), 3600),
         ({"max_expires": 5000}, (C1, b"Expires: 5001"), 5000),
-        ({"max_expires": 0}, (C1, b"Expires: 4294967295"), 2**32 - 1 - NOW),  # the last second
+        # the latest representable time
+        ({"max_expires": 0}, (C1, b"Expires: 4294967295"), 2**32 - 1 - NOW),
         ({"expires_jitter": 0.1, "uniform": lambda: 0.5}, (C1,), 3420),
         ({"short_expires": "raise"}, (C1 + b";expires=59",), 60),
-        ({"expires_jitter": 0.1, "uniform": lambda: 0.999}, (C1,), 3241),  # never more than that
+        # the largest possible jitter
+        ({"expires_jitter": 0.1, "uniform": lambda: 0.999}, (C1,), 3241),
     ],
 )
 def test_expiry(registrar, settings, lines, seconds):
@@ -198,7 +199,7 @@ def test_expiry(registrar, settings, lines, seconds):
     assert registrar.bindings()[0].expires == NOW + seconds
 
 
-def test_a_phone_behind_a_nat_may_have_to_come_back_sooner(registrar):
+def test_nat_expires_limits_bindings_behind_nat(registrar):
     registrar.use(nat_expires=120)
     registrar.register(C1, C2 + b";expires=90")
     assert [binding.expires - NOW for binding in registrar.bindings()] == [120, 90]
@@ -211,21 +212,22 @@ def test_a_phone_behind_a_nat_may_have_to_come_back_sooner(registrar):
     ]
 
 
-def test_too_brief_a_time_is_refused_with_the_least(registrar):
+def test_interval_too_brief_gets_423_with_min_expires(registrar):
     registrar.use(min_expires=90)
     result = registrar.register(C1, C2 + b";expires=89", b"Expires: 600")
     assert (result.status, result.headers) == (423, b"Min-Expires: 90\r\n")
     assert registrar.register(C1 + b";expires=90", b"Expires: 89").status == 200
 
 
-def test_what_a_request_names_is_renewed_and_nothing_else(registrar):
+def test_only_contacts_in_the_request_are_refreshed(registrar):
     registrar.register(contact(1) + b";q=0.5", contact(2), contact(3), b"User-Agent: a")
     registrar.register(contact(1), contact(2), cseq=2, now=NOW + 1)
     found = [
         ((each.version >> 16) // 1000, each.q, each.user_agent) for each in registrar.bindings()
     ]
     assert found == [(NOW + 1, -1, b""), (NOW + 1, -1, b""), (NOW, -1, b"a")]
-    registrar.use(max_contacts=2, when_full="refuse")  # by a reload: it is for new ones
+    # as after a reload; it affects only new contacts
+    registrar.use(max_contacts=2, when_full="refuse")
     assert registrar.register(contact(1), cseq=3, call_id=b"rebooted").status == 200
 
 
@@ -265,15 +267,15 @@ def test_one_request_may_bind_and_remove(registrar):
         (b"Contact: *;expires=0", b"Expires: 0"),
     ],
 )
-def test_star_stands_alone_with_expires_0(registrar, lines):
-    registrar.use(min_expires=0, default_expires=0)  # also where that is what nothing said means
+def test_wildcard_contact_must_be_alone_with_expires_0(registrar, lines):
+    registrar.use(min_expires=0, default_expires=0)  # even if the default expiry is 0
     registrar.register(C1 + b";expires=60")
     assert registrar.register(*lines, cseq=2).status == 400
     assert registrar.contacts() == [URI1]
 
 
 @pytest.mark.parametrize("line", [C1, C1 + b";expires=0", C1 + b";q=0.3"])
-def test_a_lower_cseq_is_refused_whole(registrar, line):
+def test_lower_cseq_rejects_the_whole_request(registrar, line):
     registrar.register(C1, cseq=5)
     before = registrar.table.snapshot(AOR)
     result = registrar.register(C2, line, cseq=4)
@@ -283,7 +285,7 @@ def test_a_lower_cseq_is_refused_whole(registrar, line):
 
 
 @pytest.mark.parametrize(("later", "status"), [(0, 200), (15, 200), (16, 500)])
-def test_a_retransmission_is_answered_alike_and_writes_nothing(registrar, later, status):
+def test_retransmission_gets_the_same_response_and_writes_nothing(registrar, later, status):
     registrar.use(cseq_delay=15)
     first = registrar.register(C1, C2 + b";q=0.5")
     before = registrar.table.snapshot(AOR)
@@ -299,12 +301,12 @@ def test_a_retransmission_is_answered_alike_and_writes_nothing(registrar, later,
     [
         (C1 + b";expires=0",),  # would remove what the first one bound
         (C1, b"Contact: <sip:new@198.51.100.9>"),  # partly new
-        (C1, C2),  # which is another phone's by now
+        (C1, C2),  # C2 now belongs to another phone
         (C1, C2 + b";expires=0"),
         (b"Contact: <sip:%61lice@198.51.100.7>",),  # equal, but not what was sent
     ],
 )
-def test_the_same_cseq_with_other_wishes_is_out_of_order(registrar, lines):
+def test_same_cseq_with_different_contacts_is_out_of_order(registrar, lines):
     registrar.register(C1)
     registrar.register(C2, call_id=b"other")
     before = registrar.table.snapshot(AOR)
@@ -312,7 +314,7 @@ def test_the_same_cseq_with_other_wishes_is_out_of_order(registrar, lines):
     assert registrar.table.snapshot(AOR) == before
 
 
-def test_a_retransmitted_move_is_a_retransmission(registrar):
+def test_retransmitted_remove_and_add_is_recognized(registrar):
     registrar.register(C1)
     for changed in (True, False):
         result = registrar.register(C1 + b";expires=0", C2, cseq=2)
@@ -320,7 +322,7 @@ def test_a_retransmitted_move_is_a_retransmission(registrar):
 
 
 @pytest.mark.parametrize("replicated", [False, True])
-def test_an_expired_binding_is_none(registrar, replicated):
+def test_expired_binding_counts_as_absent(registrar, replicated):
     registrar.use(replicated=replicated)
     registrar.register(C1, cseq=5)
     registrar.register(C2, cseq=6, now=NOW + 3000)
@@ -384,7 +386,7 @@ def test_require(registrar, mode, required, status, unsupported):
         b"\r\n".join(contact(n) for n in range(1, 34)),
     ],
 )
-def test_bad_ones(registrar, line):
+def test_invalid_contact_gets_400(registrar, line):
     assert registrar.register(C2, line).status == 400
     assert registrar.bindings() == []
 
@@ -397,26 +399,26 @@ def test_bad_ones(registrar, line):
         (bounds.PATH_BYTES, 6, C1 + b"\r\nPath: <sip:%b>"),
     ],
 )
-def test_what_is_kept_is_as_long_as_its_bound_or_refused(registrar, most, around, line):
+def test_stored_fields_are_accepted_up_to_their_size_limit(registrar, most, around, line):
     for size, status in ((most, 200), (most + 1, 400)):
         assert registrar.register(line % (b"x" * (size - around))).status == status
 
 
-def test_who_comes_by_another_proxy_is_reached_by_way_of_it(registrar):
-    """And not by the connection of that proxy."""
+def test_binding_with_path_is_reached_via_the_path(registrar):
+    """The edge proxy's connection is not stored as a flow."""
     registrar.source = address_by(registrar.source, TCP, 7)
     registrar.register(C1, PATH)
     (binding,) = registrar.bindings()
     assert (binding.received, binding.path) == (b"", b"<sip:edge1.example.com;lr>")
 
 
-def test_null_is_not_the_end_of_a_name(registrar):
+def test_escaped_nul_does_not_truncate_the_aor(registrar):
     result = registrar.register(C1, to=b"<sip:alice%00evil@example.com>")
     assert result.aor != AOR
     assert registrar.bindings() == []
 
 
-# -- REGISTERs while other workers write, and where the table is full or damaged ------------------
+# -- REGISTER with concurrent writers, and with a full or corrupt table ---------------------------
 
 
 def test_a_corrupt_record_is_overwritten_and_counted(registrar):
@@ -428,8 +430,8 @@ def test_a_corrupt_record_is_overwritten_and_counted(registrar):
     assert registrar.faults.corrupt == 3
 
 
-def test_who_remembers_hears_of_it_before_it_is_so(registrar):
-    """Or nobody would hear of it when the worker dies in between."""
+def test_history_is_notified_before_the_commit(registrar):
+    """Otherwise the event would be lost if the worker crashed in between."""
     told, log, made = [], KeptLog(), registrar.made()
 
     def witness(news, wanted):
@@ -442,7 +444,7 @@ def test_who_remembers_hears_of_it_before_it_is_so(registrar):
     moved = C1.replace(b">", b":5070>") + flow
     requests += [(C1 + flow,), (moved,), (moved,)]
     for cseq, lines in enumerate(requests, 1):
-        if cseq == len(requests):  # by another address of its NAT
+        if cseq == len(requests):  # from another NAT address
             registrar.source = Address.parse(b"203.0.113.9", 5060)
         request = register(*lines, b"User-Agent: desk", cseq=cseq)
         result = made.save(request, registrar.source, LISTENER, (NOW + cseq) * 1000)
@@ -459,7 +461,7 @@ def test_who_remembers_hears_of_it_before_it_is_so(registrar):
 @pytest.mark.parametrize(
     "uri", [b"sip:alice@192.0.2.7:5062;ob", b"sip:192.0.2.7:5062", b"sips:192.0.2.7:5062;ob"]
 )
-def test_the_history_tells_where_a_phone_was_that_ran_out(uri):
+def test_expiry_event_has_the_address_of_the_phone(uri):
     binding = Binding(uri)
     binding.expires, binding.user_agent = NOW, b"desk"
     for binding.received, source in (
@@ -470,7 +472,7 @@ def test_the_history_tells_where_a_phone_was_that_ran_out(uri):
         assert expired(AOR, binding) == event
 
 
-def test_a_phone_that_comes_back_after_its_time_is_new(registrar):
+def test_registration_after_expiry_counts_as_new(registrar):
     told = []
     made = registrar.made()
     made.witness = lambda news, _: told.append(news)
@@ -480,7 +482,7 @@ def test_a_phone_that_comes_back_after_its_time_is_new(registrar):
     assert registrar.bindings()[0].later[SINCE] == b"%d" % (NOW + 3700)
 
 
-def test_versions_rise_over_what_other_workers_gave(registrar):
+def test_versions_exceed_those_of_other_workers(registrar):
     theirs = Binding(b"sip:theirs@198.51.100.20")
     registrar.clock.observe(NOW * 1000 + 50_000 << 16, NOW * 1000)
     registrar.editor.add(AOR, theirs, NOW, NOW * 1000)
@@ -493,7 +495,7 @@ def test_versions_rise_over_what_other_workers_gave(registrar):
 
 @pytest.mark.parametrize("times", [1, 7])
 @pytest.mark.parametrize("line", [C1, C1 + b";q=0.1;" + INSTANCE])
-def test_what_another_worker_commits_meanwhile_is_kept(registrar, times, line):
+def test_concurrent_commit_by_another_worker_is_preserved(registrar, times, line):
     registrar.register(C1)
     cseqs = iter(range(100))
     registrar.table.overtake = lambda: registrar.register(
@@ -507,7 +509,7 @@ def test_what_another_worker_commits_meanwhile_is_kept(registrar, times, line):
     assert sorted(binding.cseq for binding in registrar.bindings()) == sorted([times - 1, 2])
 
 
-def test_a_worker_overtaken_for_ever_gives_up(registrar):
+def test_repeated_conflicts_give_503(registrar):
     cseqs = iter(range(100))
     registrar.table.overtake = lambda: registrar.register(
         C2, cseq=next(cseqs), call_id=b"other-worker"
@@ -519,9 +521,9 @@ def test_a_worker_overtaken_for_ever_gives_up(registrar):
     assert registrar.faults.conflicts == 8
 
 
-def test_a_lock_held_elsewhere_leaves_it_undecided(registrar):
+def test_lock_timeout_gives_no_response(registrar):
     table = registrar.table
-    for cseq in (1, 2):  # the second goes the short way of a refresh, if there is one
+    for cseq in (1, 2):  # the second REGISTER takes the refresh fast path, if it is compiled
         before = registrar.bindings()
         table.acquire(table.hash_of(AOR) & table.stripe_mask)
         assert registrar.register(C1, cseq=cseq).status == 0
@@ -530,7 +532,7 @@ def test_a_lock_held_elsewhere_leaves_it_undecided(registrar):
         assert registrar.register(C1, cseq=cseq).status == 200
 
 
-def test_a_full_table_is_503_and_keeps_what_it_has(registrar):
+def test_full_table_gives_503_and_keeps_its_records(registrar):
     made, come = registrar.made(), []
     made.witness = lambda _, wanted: come.append(wanted.aor)
     requests = [register(C1, to=b"<sip:user%d@example.com>" % number) for number in range(500)]

@@ -1,4 +1,4 @@
-"""Tombstones take a part of the table and no more: what is registered comes first."""
+"""Tombstones may use only part of the location table; registrations have priority."""
 
 from __future__ import annotations
 
@@ -30,7 +30,8 @@ def table(tmp_path: Path) -> Iterator[LocationTable]:
 
 def bury(table: LocationTable, version: int) -> None:
     gone = tombstone_of(Binding(C1), NOW, 7)
-    earlier = tombstone_of(Binding(b"sip:earlier"), NOW, 7)  # the newest of a record counts
+    # the newest tombstone of a record counts
+    earlier = tombstone_of(Binding(b"sip:earlier"), NOW, 7)
     gone.version = version
     commit_bindings(table, b"gone%d@x" % version, 0, [earlier, gone])
 
@@ -47,14 +48,14 @@ def versions(table: LocationTable) -> list[int]:
 
 
 def walk(graves: TombstoneCollector, settled: int, limit: int = 10 * CAPACITY) -> int:
-    """Turns until nothing is left to do."""
+    """Tick the collector until it is idle; return the number of records removed."""
     removed = 0
     for _ in range(200):
         removed += graves.tick(settled, limit)
     return removed
 
 
-def test_a_share_of_the_table_is_theirs(table):
+def test_tombstones_may_use_a_quarter_of_the_table(table):
     for number in range(1, SHARE + 1):
         bury(table, number)
     assert not is_crowded(table)
@@ -64,7 +65,7 @@ def test_a_share_of_the_table_is_theirs(table):
 
 
 @pytest.mark.parametrize("limit", [1, 7, 10 * CAPACITY])
-def test_those_that_every_node_has_go_first(table, limit):
+def test_tombstones_known_to_all_nodes_are_removed_first(table, limit):
     for number in range(1, SHARE + 11):
         bury(table, number)
     graves = TombstoneCollector(table)
@@ -75,22 +76,22 @@ def test_those_that_every_node_has_go_first(table, limit):
     assert graves.forgotten == 0
 
 
-def test_then_the_oldest(table):
+def test_oldest_tombstones_are_removed_next(table):
     for number in range(1, SHARE + 11):
         bury(table, number)
     graves = TombstoneCollector(table)
-    # one walk to see how old they are, one to act
+    # The first scan collects ages and the second removes.
     assert [graves.tick(1, 10 * CAPACITY) for _ in range(2)] == [0, 10]
     assert graves.forgotten == 10
     assert versions(table) == list(range(11, SHARE + 11))
-    for number in range(SHARE + 11, SHARE + 21):  # more come, and it looks at a few at a time
+    for number in range(SHARE + 11, SHARE + 21):  # add more, then scan in small steps
         bury(table, number)
     table.commit(b"unreadable@x", 0, b"garbage", NOW, 1)
     assert walk(graves, 1, limit=5) == 10
     assert versions(table) == list(range(21, SHARE + 21))
 
 
-def test_what_was_seen_of_a_crowd_that_has_gone_counts_no_more(table):
+def test_scan_state_is_reset_when_the_table_is_no_longer_crowded(table):
     for number in range(1, SHARE + 11):
         bury(table, number)
     graves = TombstoneCollector(table)
@@ -107,7 +108,7 @@ def test_what_was_seen_of_a_crowd_that_has_gone_counts_no_more(table):
     assert versions(table) == list(range(103, SHARE + 103))
 
 
-def test_the_last_of_the_room_is_for_phones(table):
+def test_last_free_slots_are_reserved_for_registrations(table):
     for number in range(ALL - 5):
         register(table, number)
     for number in range(1, 10):
@@ -123,7 +124,7 @@ def test_the_last_of_the_room_is_for_phones(table):
 
 
 class Other:
-    """A table that does one thing in another way."""
+    """A table proxy that overrides selected methods."""
 
     def __init__(self, table: LocationTable, **way: object) -> None:
         self.table = table
@@ -133,7 +134,7 @@ class Other:
         return getattr(self.table, name)
 
 
-def test_what_has_changed_meanwhile_stays(table):
+def test_record_changed_during_the_scan_is_kept(table):
     for number in range(1, SHARE + 3):
         bury(table, number)
     graves = TombstoneCollector(table)
@@ -142,12 +143,12 @@ def test_what_has_changed_meanwhile_stays(table):
     live = Binding(C1)
     live.version, live.origin = 1, 7
     assert commit_bindings(table, b"gone1@x", stamp, [live])
-    graves.table = Other(table, scan=lambda *_: scan)  # as it was a moment ago
+    graves.table = Other(table, scan=lambda *_: scan)  # a stale scan result
     assert graves.tick(2, 10) == 0
     assert table.gauges() == (1, 1)
 
 
-def test_a_lock_that_is_held_costs_a_walk(table):
+def test_lock_timeout_postpones_removal_to_a_later_scan(table):
     for number in range(1, SHARE + 3):
         bury(table, number)
 
@@ -159,7 +160,7 @@ def test_a_lock_that_is_held_costs_a_walk(table):
     assert walk(TombstoneCollector(table), settled=1000) == SHARE + 2
 
 
-def test_what_is_only_elsewhere_takes_no_slot_of_a_crowded_table(registrar):
+def test_crowded_table_stores_no_tombstone_for_an_unknown_aor(registrar):
     registrar.use(replicated=True)
     table = registrar.table
     for number in range(table.capacity // 4 + 1):

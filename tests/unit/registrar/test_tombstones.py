@@ -1,4 +1,4 @@
-"""What a removal leaves behind where other nodes hold the phones too."""
+"""The tombstones that a removal leaves when bindings are replicated."""
 
 from __future__ import annotations
 
@@ -44,10 +44,11 @@ def record(registrar: Registrar) -> bytes:
     return payload
 
 
-def test_a_removed_contact_leaves_its_name_and_a_later_version(node):
+def test_tombstone_has_the_contact_uri_and_a_later_version(node):
     node.register(contact(C1), b"User-Agent: x")
     (before,) = node.bindings()
-    result = node.register(contact(C1), b"Expires: 0", cseq=2, now=NOW - 100)  # the clock is back
+    # the clock was set back
+    result = node.register(contact(C1), b"Expires: 0", cseq=2, now=NOW - 100)
     assert (result.status, result.headers, result.changed) == (200, b"", True)
     (left,) = node.bindings()
     assert (left.contact, left.flags, left.expires, left.origin) == (C1, REMOVED, 1, 7)
@@ -72,8 +73,8 @@ def test_a_removed_contact_leaves_its_name_and_a_later_version(node):
         lambda node: node.editor.forget_token(AOR, b"fcm  1", NOW * 1_000),
     ],
 )
-def test_whatever_changes_is_newer_than_all_in_the_record(node, change):
-    """Also where the clock is behind that of who has written the rest."""
+def test_every_change_gets_the_highest_version_in_the_record(node, change):
+    """This holds even if the local clock is behind that of the previous writer."""
     node.register(contact(C1))
     woken = Binding(C2)
     woken.later = {PUSH: b"fcm  1"}
@@ -86,7 +87,7 @@ def test_whatever_changes_is_newer_than_all_in_the_record(node, change):
     assert {b"sip:gone@h", b"*"} & set(dead(node)), "and what was removed stays so"
 
 
-def test_a_flow_leaves_instance_and_reg_id(node):
+def test_flow_tombstone_has_instance_and_reg_id(node):
     node.register(contact(C1, FLOW))
     node.register(contact(C1, FLOW + b";expires=0"), cseq=2)
     (left,) = node.bindings()
@@ -95,7 +96,7 @@ def test_a_flow_leaves_instance_and_reg_id(node):
     assert FORM.sound(record(node))
 
 
-def test_one_of_two(node):
+def test_removing_one_of_two_contacts_keeps_the_other(node):
     node.register(contact(C1) + b", <" + C2 + b">")
     result = node.register(contact(C1), b"Expires: 0", cseq=2)
     assert result.headers == b"Contact: <" + C2 + b">;expires=3600\r\n"
@@ -103,20 +104,21 @@ def test_one_of_two(node):
     refresh = node.register(contact(C2), cseq=3, now=NOW + 10)
     assert refresh.headers == b"Contact: <" + C2 + b">;expires=3600\r\n"
     assert (live(node), dead(node), node.table.units) == ([C2], [C1], 1)
-    assert node.table.expires_at(AOR) == NOW + REMOVED_S  # before the binding runs out
+    assert node.table.expires_at(AOR) == NOW + REMOVED_S  # earlier than the live binding's expiry
     assert [each.origin for each in node.bindings()] == [7, 7]
 
 
-def test_star(node):
+def test_wildcard_removal_leaves_one_tombstone(node):
     node.register(contact(C1) + b", <" + C2 + b">")
     node.editor.remove_contact(AOR, C1, NOW, NOW * 1_000)
-    assert not node.editor.mark_silent(AOR, C1, True, NOW * 1_000)  # nor does that change it
+    # a tombstone cannot be marked unresponsive
+    assert not node.editor.mark_silent(AOR, C1, True, NOW * 1_000)
     assert node.register(b"Contact: *", b"Expires: 0").status == 500  # RFC 3261 §10.3-6
     node.register(b"Contact: *", b"Expires: 0", call_id=b"rebooted")
     assert [(each.contact, each.origin) for each in node.bindings()] == [(b"*", 7)]
 
 
-def test_contacts_that_made_room(registrar):
+def test_evicted_contacts_leave_tombstones(registrar):
     registrar.use(replicated=True, max_contacts=1, when_full="replace")
     registrar.register(contact(C1))
     registrar.register(contact(C2), call_id=b"other", now=NOW + 1)
@@ -126,16 +128,14 @@ def test_contacts_that_made_room(registrar):
 
 
 @pytest.mark.parametrize(("more", "left"), [(b"", [b"sip:a@HOST.example"]), (FLOW, [])])
-def test_a_contact_that_is_written_otherwise_now_has_another_name_unless_it_is_a_flow(
-    node, more, left
-):
+def test_respelled_contact_leaves_a_tombstone_unless_it_is_a_flow(node, more, left):
     node.register(contact(b"sip:a@HOST.example", more))
     node.register(contact(b"sip:a@host.example", more), cseq=2)
     assert (live(node), dead(node)) == ([b"sip:a@host.example"], left)
 
 
-def test_what_is_not_here_may_be_elsewhere(node):
-    """A phone goes away at a node that has not heard of it yet."""
+def test_removing_an_unknown_contact_leaves_a_tombstone(node):
+    """The phone unregisters at a node that has not received its binding yet."""
     result = node.register(
         contact(C1, b";expires=0") + b", " + b"<" + C2 + b">" + FLOW + b";expires=0"
     )
@@ -147,7 +147,7 @@ def test_what_is_not_here_may_be_elsewhere(node):
     assert all(each.flags & REMOVED for each in decode(merged))
 
 
-def test_a_repeated_request_writes_nothing_again(node):
+def test_retransmitted_register_writes_nothing(node):
     both = contact(C1) + b", <" + C2 + b">;expires=0"
     node.register(both)
     before = record(node)
@@ -155,7 +155,7 @@ def test_a_repeated_request_writes_nothing_again(node):
     assert record(node) == before
 
 
-def test_tombstones_are_bounded_and_the_newest_stay(node):
+def test_tombstones_are_limited_and_the_newest_are_kept(node):
     many = bounds.REMOVED_CONTACTS + 10
     for number in range(many):
         uri = b"sip:a@192.0.2.1:%d" % (10_000 + number)
@@ -167,7 +167,7 @@ def test_tombstones_are_bounded_and_the_newest_stay(node):
     assert b"sip:a@192.0.2.1:10000" not in left
 
 
-def test_what_an_operator_removes(node):
+def test_operator_removal_leaves_tombstones(node):
     node.register(contact(C1) + b", <" + C2 + b">")
     assert node.editor.remove_contact(AOR, C1, NOW, NOW * 1000)
     assert not node.editor.remove_contact(AOR, C1, NOW, NOW * 1000)
@@ -184,22 +184,23 @@ def test_what_an_operator_removes(node):
     assert highest > added.version
 
 
-def test_a_flow_that_an_operator_replaces_does_not_come_back(node):
+def test_flow_replaced_by_an_operator_leaves_a_tombstone(node):
     node.register(contact(C1, FLOW))
     node.editor.add(AOR, Binding(C1), NOW, NOW * 1000)
     assert (live(node), dead(node)) == ([C1], [b"<urn:uuid:a>\x001"])
 
 
-def test_a_move_to_another_name_is_as_new_as_the_clock_and_brings_nothing_removed_back(node):
+def test_move_to_another_aor_uses_a_new_version_and_respects_tombstones(node):
     node.register(contact(C1), contact(C2), to=b"<sip:former@example.com>")
     node.register(contact(C1), b"Expires: 0")
     node.editor.move(b"former@example.com", AOR, NOW + 5, (NOW + 5) * 1000)
     assert (live(node), dead(node), node.bindings()[0].modified) == ([C2], [C1], NOW + 5)
-    node.editor.move(AOR, b"former@example.com", NOW + 9_000, (NOW + 9_000) * 1000)  # all ran out
+    # all have expired
+    node.editor.move(AOR, b"former@example.com", NOW + 9_000, (NOW + 9_000) * 1000)
     assert [each.version >> 16 for each in node.bindings()] == [(NOW + 9_000) * 1000]
 
 
-def test_the_sweep_takes_them_when_nobody_can_bring_them_back(node):
+def test_sweep_removes_tombstones_once_resurrection_is_impossible(node):
     table = node.table
     node.register(contact(C1))
     node.register(contact(C1), b"Expires: 0", cseq=2)
@@ -212,7 +213,7 @@ def test_the_sweep_takes_them_when_nobody_can_bring_them_back(node):
     assert table.count == 0
 
 
-def test_what_others_registered_outlives_our_clock(node):
+def test_bindings_of_other_nodes_expire_after_a_grace_period(node):
     theirs = tombstone_of(Binding(C1), NOW, 8)
     theirs.flags, theirs.expires, theirs.version = 0, NOW, 5
     node.register(contact(C2, b";expires=60"))
@@ -225,7 +226,7 @@ def test_what_others_registered_outlives_our_clock(node):
     assert node.table.count == 0
 
 
-def test_a_server_without_others_drops_the_tombstones_it_has(node):
+def test_standalone_server_drops_its_tombstones(node):
     node.register(contact(C1) + b", <" + C2 + b">")
     node.register(contact(C1), b"Expires: 0", cseq=2)
     assert expire(node.table, AOR, alone(7, NOW)) == 0

@@ -1,4 +1,4 @@
-"""The short way of a refresh leaves the same record and answer as the general code."""
+"""The REGISTER refresh fast path gives the same record and response as the general code."""
 
 from __future__ import annotations
 
@@ -13,20 +13,20 @@ from tests.unit.registrar.conftest import AOR, LISTENER, NOW, Registrar, registe
 
 pytestmark = pytest.mark.compiled
 
-GENERAL = b"Require: path"  # which the short way leaves to the general code, and nothing else does
+GENERAL = b"Require: path"  # forces the general code and has no other effect
 PLAIN = b"Contact: <sip:alice@198.51.100.7>"
 PLACES = (b"198.51.100.7:0", b"203.0.113.9", b"198.51.100.7", b"198.51.100.77")
 
 
 def after(registrar: Registrar, *registers: tuple[bytes, ...], **fields: bytes) -> object:
-    """What these REGISTERs of one phone come to; then the phone is unknown again."""
+    """Send REGISTERs for one phone, return responses and bindings, and delete the record."""
     answers = []
     for cseq, lines in enumerate(registers, 1):
         result = registrar.register(*lines, cseq=cseq, now=NOW + cseq, **fields)
         answers.append((result.status, result.headers, result.aor, result.changed))
     bindings = registrar.bindings()
     for binding in bindings:
-        binding.version = 0  # which is later each time
+        binding.version = 0  # differs on every run
     registrar.table.commit(AOR, registrar.table.snapshot(AOR)[1], None, 0, 0)
     return answers, bindings
 
@@ -57,7 +57,7 @@ def after(registrar: Registrar, *registers: tuple[bytes, ...], **fields: bytes) 
     ],
 )
 @pytest.mark.parametrize("source", [b"198.51.100.7", b"203.0.113.9"])
-def test_both_ways_lead_to_the_same(registrar, first, second, source):
+def test_fast_path_matches_the_general_code(registrar, first, second, source):
     registrar.source = Address.parse(source, 5060)
     general = after(registrar, (*first, GENERAL), (*second, GENERAL))
     assert after(registrar, first, second) == general
@@ -82,14 +82,14 @@ def test_both_ways_lead_to_the_same(registrar, first, second, source):
         b"<sip:alice:5060@example.com>",
     ],
 )
-def test_an_address_with_the_way_to_it_leads_to_the_same(registrar, to, source, longest):
+def test_fast_path_matches_for_any_to_uri_source_and_nat_expiry(registrar, to, source, longest):
     registrar.use(nat_expires=longest)
     registrar.source = Address.parse(*source)
     general = after(registrar, (PLAIN, GENERAL), (PLAIN, GENERAL), to=to)
     assert after(registrar, (PLAIN,), (PLAIN,), to=to) == general
 
 
-def test_a_phone_that_moves_behind_its_nat_is_reached_where_it_is_now(registrar):
+def test_refresh_from_a_new_nat_port_updates_received(registrar):
     for cseq, port in enumerate((4711, 4711, 4712), 1):
         registrar.source = Address.parse(b"203.0.113.9", port)
         registrar.register(PLAIN, cseq=cseq)
@@ -97,8 +97,8 @@ def test_a_phone_that_moves_behind_its_nat_is_reached_where_it_is_now(registrar)
 
 
 @pytest.mark.parametrize("place", PLACES)
-def test_who_was_taken_over_without_its_way_is_reached_after_its_refresh(registrar, place):
-    """As another program may leave it in the database."""
+def test_refresh_restores_a_missing_received_address(registrar, place):
+    """Another program may have stored the binding in the database without it."""
     line = b"Contact: <sip:alice@%b>" % place
     registrar.register(line)
     (binding,) = registrar.bindings()
@@ -110,7 +110,7 @@ def test_who_was_taken_over_without_its_way_is_reached_after_its_refresh(registr
 
 
 @pytest.mark.parametrize("longest", [0, 300])
-def test_a_phone_that_has_connected_stays_with_its_connection(registrar, longest):
+def test_refresh_binds_the_contact_to_its_current_connection(registrar, longest):
     registrar.use(nat_expires=longest)
     hidden = b"Contact: <sip:alice@x.invalid;transport=ws>"
     first, other = (address_by(registrar.source, WS, flow) for flow in (7, 8))
@@ -124,7 +124,7 @@ def test_a_phone_that_has_connected_stays_with_its_connection(registrar, longest
 
 
 @pytest.mark.parametrize("to", [b"<sip:alice@192.0.2.1>", b"<sip:%61lice@example.com>"])
-def test_other_names_of_the_user_prolong_the_same_binding(registrar, to):
+def test_equivalent_to_uris_refresh_the_same_binding(registrar, to):
     registrar.register(PLAIN)
     assert registrar.register(PLAIN, cseq=2, to=to).status == 200
     assert [each.cseq for each in registrar.bindings()] == [2]
@@ -132,7 +132,7 @@ def test_other_names_of_the_user_prolong_the_same_binding(registrar, to):
 
 @pytest.mark.parametrize("call_id", [b"c2@phone", b"c22@phone", b"c1@phone"])
 @pytest.mark.parametrize("cseq", [1, 7, 8])
-def test_a_phone_that_was_without_power_prolongs_its_binding(registrar, call_id, cseq):
+def test_rebooted_phone_refreshes_its_binding(registrar, call_id, cseq):
     found = []
     for lines in ((PLAIN, GENERAL), (PLAIN,)):
         registrar.register(*lines, cseq=7)
@@ -144,8 +144,8 @@ def test_a_phone_that_was_without_power_prolongs_its_binding(registrar, call_id,
     assert found[0][0] == (500 if call_id == b"c1@phone" and cseq < 8 else 200)
 
 
-def test_nothing_that_is_remembered_of_one_phone_holds_for_the_next(registrar):
-    """Nor of a domain that has gone since."""
+def test_no_cached_state_leaks_from_one_phone_to_the_next(registrar):
+    """A domain that has since been removed is not served from a cache either."""
     made, found = registrar.made(), []
     made.rules.domains.replace([[b"example.net", None, b"0"]])
     for cseq in (1, 2, 3):

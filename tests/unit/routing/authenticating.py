@@ -1,4 +1,4 @@
-"""A node that asks who you are, a database for it, and phones that know, or guess, passwords."""
+"""Fixtures for digest authentication: a node, a fake user database and a test phone."""
 
 from __future__ import annotations
 
@@ -31,24 +31,29 @@ HASHES = {
 
 
 class Fetched(NamedTuple):
-    """What storage answers."""
+    """The result of a storage query."""
 
     status: int
     rows: list[list[bytes | None]]
 
 
 class Database:
-    """Rows by question; `away` for good, or silent until `answer` is called."""
+    """A fake user database.
+
+    If `away` is set, every query fails. If `silent` is set, queries stay pending until `answer` is
+    called.
+    """
 
     def __init__(self) -> None:
         self.users: dict[bytes, bytes] = {b"alice": b"wonderland", b"bob": b"builder"}
         self.columns: dict[bytes, list[bytes | None]] = {}
-        self.rows_of: dict[tuple[bytes, bytes | None], list[bytes | None]] = {}  # by domain as well
-        self.domains: list[bytes] = []  # whose users the others are; empty: of any
+        # rows keyed by user name and domain
+        self.rows_of: dict[tuple[bytes, bytes | None], list[bytes | None]] = {}
+        self.domains: list[bytes] = []  # domains that the other users belong to; empty means any
         self.aliases: dict[tuple[bytes, bytes], tuple[bytes, bytes]] = {}
         self.uris: dict[bytes, list[bytes]] = {}
-        self.equal = b""  # whose rows of `uri` it gives instead
-        self.refuses: set[bytes] = set()  # names for which it does not like the statement
+        self.equal = b""  # if set, `uri` rows are returned for this user instead
+        self.refuses: set[bytes] = set()  # user names whose query fails with an SQL error
         self.asked: list[tuple[bytes, list[bytes | None]]] = []
         self.open: list[tuple[bytes, list[bytes | None], Pending]] = []
         self.away = False
@@ -61,7 +66,7 @@ class Database:
             self.answer()
 
     def answer(self) -> None:
-        """Answer everything that has been asked."""
+        """Complete all pending queries."""
         waiting, self.open = self.open, []
         for kind, fields, pending in waiting:
             if self.away:
@@ -89,7 +94,7 @@ class Database:
 
 
 class GuardedWorld(World):
-    """A node with [auth]."""
+    """A test node with an [auth] section."""
 
     def __init__(self, folder: Path, **options: Any) -> None:
         self.auth_rules = {
@@ -127,7 +132,7 @@ class GuardedWorld(World):
 
 
 class Challenge(NamedTuple):
-    """One WWW- or Proxy-Authenticate header."""
+    """One WWW-Authenticate or Proxy-Authenticate header."""
 
     header: bytes
     realm: bytes
@@ -137,7 +142,7 @@ class Challenge(NamedTuple):
 
 
 def challenges(message: Message) -> list[Challenge]:
-    """The challenges of a 401 or 407, in their order."""
+    """Return the challenges of a 401 or 407 response, in header order."""
     found = []
     for name in (b"WWW-Authenticate", b"Proxy-Authenticate"):
         for value in message.named(name):
@@ -163,7 +168,7 @@ def credentials(
     ha1: bytes = b"",
     **changed: bytes,
 ) -> bytes:
-    """A header line that answers a challenge, made without the code under test."""
+    """Build the authorization header line for a challenge, without using the code under test."""
     algorithm = given.algorithm.removesuffix(b"-sess")
     hashed = HASHES[algorithm]
 
@@ -192,7 +197,7 @@ def credentials(
 
 
 class Phone:
-    """A phone of `user`; `source` is where its datagrams come from."""
+    """A test phone for `user` that sends its datagrams from `source`."""
 
     def __init__(self, here: World, user: bytes, password: bytes) -> None:
         self.here = here
@@ -205,7 +210,7 @@ class Phone:
     def send(
         self, method: bytes = b"REGISTER", headers: bytes = b"", **options: Any
     ) -> list[Message]:
-        """Send a request; what came back to us."""
+        """Send a request and return the messages sent back to this phone."""
         self.cseq += 1
         sent = self.here.deliver(self.text(method, headers, **options), self.source)
         return [one.message for one in sent if one.to.host == self.source.host]
@@ -236,7 +241,7 @@ class Phone:
         )
 
     def asked(self, method: bytes = b"REGISTER", **options: Any) -> list[Challenge]:
-        """The challenges to a request without credentials."""
+        """Send a request without credentials and return the challenges received."""
         (answer,) = self.send(method, **options)
         assert answer.status in (401, 407)
         return challenges(answer)
@@ -244,11 +249,11 @@ class Phone:
     def answering(
         self, given: Challenge, method: bytes = b"REGISTER", *, nc: int = 1, **changed: Any
     ) -> bytes:
-        """The header line that answers a challenge."""
+        """Return the authorization header line for a challenge."""
         uri = changed.pop("target", b"sip:example.com")
         return credentials(given, self.user, self.password, method, uri, nc=nc, **changed)
 
     def register(self, **options: Any) -> int:
-        """Register as a phone does; the last status."""
+        """Register, responding to the challenge, and return the final status code."""
         given = self.asked()[0]
         return self.send(headers=self.answering(given), **options)[-1].status

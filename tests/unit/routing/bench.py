@@ -1,4 +1,4 @@
-"""What routing tests share: requests as a caller would send them, and a node to judge them."""
+"""Shared helpers for routing tests: request builders and test nodes."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ CALLER = address("192.0.2.1:5060")
 
 
 def with_policy(folder: Path, body: str, more: str = "", **options: Any) -> PolicyKit:
-    """A server whose policy does `body`; `more` stands behind that in the script."""
+    """Return a `PolicyKit` whose `on_request` runs `body`; `more` is appended to the script."""
     script = folder / "routing.py"
     handler = textwrap.indent(textwrap.dedent(body).strip() + "\n", "    ")
     imports = "from proxy.registrar.lookup import target_for\n"
@@ -35,7 +35,7 @@ def request(
     to_tag: str = "",
     max_forwards: str = "70",
 ) -> Message:
-    """A request from alice; `headers` are lines joined by |."""
+    """Build a request from alice; `headers` holds header lines separated by |."""
     lines = [f"{method} {uri} SIP/2.0"]
     lines += [f"Via: SIP/2.0/UDP {via}" for via in vias]
     lines += [
@@ -51,7 +51,7 @@ def request(
 
 
 def relay_of(world: World, message: Message, listener: int = 0) -> Relay:
-    """A relay whose Via has been seen to, as the core does before it forwards."""
+    """Return a `Relay` with its top Via already fixed, as the core does before forwarding."""
     relay = Relay.__new__(Relay)
     relay.begin(world.worker, message, CALLER, listener)
     relay.fix_via()
@@ -59,7 +59,7 @@ def relay_of(world: World, message: Message, listener: int = 0) -> Relay:
 
 
 def world(folder: Path, *listeners: str) -> World:
-    """A node with these listeners, or the usual one."""
+    """Create a test node with the given listeners, or with the default listener."""
     for number in range(1000):
         place = folder / f"node-{number}"
         if not place.exists():
@@ -69,13 +69,13 @@ def world(folder: Path, *listeners: str) -> World:
 
 
 def occupy(pendings: Pendings) -> None:
-    """Let as many policies wait as may."""
+    """Fill all slots for suspended policies."""
     while pendings.open < PENDINGS:
         assert pendings.begin(Pending(), 300, 0)
 
 
 def registered(here: World, contact: str, source: str = "", path: str = "") -> Target:
-    """The target of a telephone that has registered `contact`, from `source` through `path`."""
+    """Register `contact` from `source` through `path`, and return the resulting target."""
     phone = Telephone("bob", address(source or contact.partition("@")[2]))
     headers = f"Supported: path|Path: {path}" if path else ""
     here.deliver(phone.register(contact=f"<{contact}>", headers=headers), phone.at)

@@ -1,4 +1,4 @@
-"""Whose call it is, also when he withholds his number: in records, history, lists and traces."""
+"""Tests for the account of a call in CDRs, history and traces, also for anonymous callers."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ PREFERRED = {"P-Preferred-Identity": "<sip:alice@example.com>", "Privacy": "id"}
 
 
 def record_of(kit: PolicyKit) -> DialogRecord:
-    """The record of the only call."""
+    """Return the record of the only call."""
     ((key, payload),) = kit.world.worker.dialogs.store.table.scan(0, 100)[0]
     return decode(key, payload)
 
@@ -38,7 +38,7 @@ def with_bob(kit: PolicyKit) -> PolicyKit:
 
 
 def call_without_a_name(kit: PolicyKit) -> Sent:
-    """Alice calls, and shows her password alone."""
+    """Place an anonymous call that authenticates as alice; return the last message sent."""
     (asked,) = kit.request("INVITE", BOB, caller=WITHHELD, headers=PREFERRED)
     line = credentials(asked.message, "INVITE", BOB, "alice", "pw")
     signed = dict([line.split(": ", 1)])
@@ -46,7 +46,7 @@ def call_without_a_name(kit: PolicyKit) -> Sent:
 
 
 @pytest.mark.parametrize("script", ["routing.py", "examples/residential.py"])
-def test_who_shows_his_name(script):
+def test_account_of_caller_with_own_from(script):
     kit = kit_of(script, users={"alice": "pw"})
     kit.request("INVITE", BOB, password="pw")
     record = record_of(kit)
@@ -55,7 +55,7 @@ def test_who_shows_his_name(script):
 
 
 @pytest.mark.parametrize("script", ["routing.py", "examples/residential.py"])
-def test_who_withholds_it(script):
+def test_account_of_anonymous_caller(script):
     kit = kit_of(script, users={"alice": "pw"})
     kit.answer(call_without_a_name(kit), 200)
     record = record_of(kit)
@@ -66,20 +66,20 @@ def test_who_withholds_it(script):
     assert [event.who for event in history.find(b"alice", 9)] == [b"alice@example.com"]
 
 
-def test_who_withholds_it_and_is_refused(tmp_path):
+def test_account_of_rejected_anonymous_caller(tmp_path):
     kit = with_policy(tmp_path, "if await request.authorize(): request.reply(403)", users=ALICE)
     assert call_without_a_name(kit).message.status == 403
     assert [each.who for each in kit.world.worker.log.kept] == [b"alice@example.com"]
 
 
-def test_what_he_prefers_to_be_called_counts_before_what_others_say(tmp_path):
+def test_p_preferred_identity_takes_precedence_over_other_headers(tmp_path):
     kit = with_policy(tmp_path, "request.reply(480 if request.is_from_us else 403)")
     said = {"Remote-Party-ID": "<sip:c@x.org>", "P-Asserted-Identity": "<sip:b@x.org>"} | PREFERRED
     (answer,) = kit.request("INVITE", BOB, caller=WITHHELD, headers=said)
     assert answer.message.status == 480
 
 
-def test_who_withholds_it_in_a_call_that_has_a_record_before_he_is_asked(tmp_path):
+def test_account_is_set_if_dialog_is_created_before_authentication(tmp_path):
     policy = (
         "request.create_dialog()\nif await request.authorize(): request.relay(request.lookup())"
     )
@@ -90,7 +90,7 @@ def test_who_withholds_it_in_a_call_that_has_a_record_before_he_is_asked(tmp_pat
     assert account == "alice@example.com"
 
 
-def test_it_stays_the_callers_whoever_shows_a_password_within_it(tmp_path):
+def test_in_dialog_authentication_does_not_change_account(tmp_path):
     policy = "known = request.dialog\nif await request.authorize():\n    request.record_route()\n"
     policy += "    request.relay(None if request.in_dialog else request.lookup())"
     users = {"alice": "pw", "bob": "pw"}
@@ -113,13 +113,13 @@ def test_it_stays_the_callers_whoever_shows_a_password_within_it(tmp_path):
         ("MESSAGE", True, 401),
     ],
 )
-def test_a_policy_says_how_it_asks(tmp_path, method, www, status):
+def test_policy_chooses_401_or_407(tmp_path, method, www, status):
     kit = with_policy(tmp_path, f"await request.authorize(www={www})", users={"alice": "pw"})
     assert kit.request(method, BOB)[-1].message.status == status
 
 
 @pytest.mark.parametrize(("own", "status"), [(True, 403), (False, 299)])
-def test_a_policy_may_let_a_user_call_by_any_name(tmp_path, own, status):
+def test_policy_may_allow_any_from_identity(tmp_path, own, status):
     policy = f"if await request.authorize(own={own}):\n    request.reply(299)"
     kit = with_policy(tmp_path, policy, users={"alice": "pw"})
     (asked,) = kit.request("MESSAGE", BOB, caller="sip:sales@example.com")
@@ -130,15 +130,15 @@ def test_a_policy_may_let_a_user_call_by_any_name(tmp_path, own, status):
     assert answer.message.status == status
 
 
-def test_who_registers_for_a_user_of_ours_has_to_be_known(tmp_path):
-    """Whoever he says that he is."""
+def test_third_party_register_for_local_user_is_challenged(tmp_path):
+    """The challenge does not depend on the From identity."""
     kit = kit_of("routing.py", users={"alice": "pw"})
     contact = {"Contact": "<sip:eve@192.0.2.66>"}
     who = {"caller": "sip:eve@elsewhere.example", "to": BOB, "headers": contact}
     assert kit.request("REGISTER", "sip:example.com", **who)[-1].message.status == 401
 
 
-def test_who_calls_by_another_name_of_his():
+def test_account_of_caller_using_an_alias():
     kit = kit_of("routing.py", users={"alice": "pw"})
     kit.users.aliases["sip:4930111@example.com"] = "sip:alice@example.com"
     number = "sip:4930111@example.com"
@@ -151,14 +151,14 @@ def test_who_calls_by_another_name_of_his():
     assert all(event.is_about(text) for text in (b"alice", b"4930111", b"alice@example.com"))
 
 
-def test_who_is_behind_an_alias_is_called_whatever_was_asked_of_that_before(tmp_path):
+def test_alias_is_resolved_after_earlier_check_of_request_uri(tmp_path):
     body = "if request.is_for_us and await request.alias_lookup(): request.relay(request.lookup())"
     kit = with_bob(with_policy(tmp_path, body, users={}))
     kit.users.aliases["sip:4930111@example.com"] = BOB
     assert kit.request("INVITE", "sip:4930111@example.com")[-1].to.host == b"192.0.2.2"
 
 
-def test_nobody_has_shown_a_password():
+def test_account_is_empty_without_authentication():
     kit = kit_of("routing.py")
     kit.request("INVITE", BOB)
     assert call_detail(record_of(kit))["account"] == ""

@@ -1,4 +1,4 @@
-"""Who belongs to which group of addresses."""
+"""Tests for matching source addresses against address groups."""
 
 from __future__ import annotations
 
@@ -46,28 +46,28 @@ def info(groups: AddressGroups, *asked: object) -> str | None:
     ("ip", "group"),
     [
         *(("192.0.2.9", 1), ("::ffff:192.0.2.9", 1), ("2001:db8::9", 2), ("2001:db8:0:1::9", -1)),
-        ("c000:200::", -1),  # which begins as 192.0.2.0 does
+        ("c000:200::", -1),  # starts with the same bytes as 192.0.2.0
     ],
 )
-def test_addresses_of_both_kinds_stand_side_by_side(ip, group):
+def test_ipv4_and_ipv6_entries_coexist(ip, group):
     groups, rest = AddressGroups(), [b"0", b"any", None, None]
     groups.replace([[b"1", b"192.0.2.0", b"24", *rest], [b"2", b"2001:db8::", b"64", *rest]])
     assert groups.group_of(ip, 5060) == group
 
 
-def test_the_group_is_that_of_the_port_however_many_rows_an_address_has():
+def test_port_selects_group_among_rows_of_one_address():
     made = AddressGroups()
     made.replace([b"%d" % n, b"192.0.2.7", None, b"506%d" % n, None, None, None] for n in range(4))
     assert [made.group_of("192.0.2.7", 5060 + n) for n in range(5)] == [0, 1, 2, 3, -1]
 
 
-def test_a_row_may_name_each_transport():
+def test_row_may_name_any_transport():
     names, made = ["udp", "tcp", "tls", "sctp", "ws", "wss"], AddressGroups()
     made.replace([b"1", b"::1", None, None, each.encode(), None, each.encode()] for each in names)
     assert [info(made, 1, "::1", 0, each) for each in names] == names
 
 
-def test_of_many_bad_rows_some_are_told():
+def test_only_first_20_bad_rows_are_reported():
     made = AddressGroups()
     assert (made.bad_rows, made.mistakes) == (0, [])
     made.replace(BAD * 20)
@@ -76,7 +76,7 @@ def test_of_many_bad_rows_some_are_told():
     assert (made.bad_rows, made.mistakes) == (0, [])
 
 
-def test_what_empty_columns_stand_for_and_of_equal_rows_the_first_holds():
+def test_empty_columns_get_defaults_and_first_duplicate_wins():
     made, ip = AddressGroups(), b"2001:db8::7"
     made.replace([[None, ip, None, None, None, b"A*", b"B\xf6b"], [b"2", ip, *[b""] * 5]])
     assert made.check(2, "2001:db8::7") == (0, "2001:db8::7", 128, 0, "any", "A*", "B\\xf6b")
@@ -108,7 +108,7 @@ def test_check_address(groups):
 @pytest.mark.parametrize(
     ("ip", "mask", "shown"),
     [
-        (b"10.2.0.0/24", b"32", ("10.2.0.0", 24)),  # 32 is what the column has by itself
+        (b"10.2.0.0/24", b"32", ("10.2.0.0", 24)),  # 32 is the column's default
         (b"10.2.0.7/32", b"32", ("10.2.0.7", 32)),
         (b"2001:db8::7/128", b"32", ("2001:db8::7", 128)),
         (b"10.2.0.7/24", b"24", ("10.2.0.7", 24)),
@@ -118,7 +118,7 @@ def test_check_address(groups):
         (b"::ffff:10.2.0.0/120", b"32", ("::ffff:10.2.0.0", 24)),
     ],
 )
-def test_a_network_in_one_column(ip, mask, shown):
+def test_cidr_notation_in_ip_column(ip, mask, shown):
     made = AddressGroups()
     made.replace([[b"1", ip, mask, b"0", b"any", None, None]])
     assert [(each.ip, each.mask) for each in made.entries] == [shown]
@@ -135,14 +135,14 @@ def test_a_network_in_one_column(ip, mask, shown):
         ([b"1", b"10.2.0.0", b"33"], "10.2.0.0 has a mask of 33: 0 to 32"),
     ],
 )
-def test_a_row_that_cannot_be_used_is_named(row, reason):
+def test_invalid_row_is_reported(row, reason):
     made = AddressGroups()
     made.replace([[*row, b"0", b"any", None, None]])
     assert made.bad_rows == 1
     assert made.mistakes[0].startswith(reason)
 
 
-def test_the_old_list_holds_until_the_new_one_is_whole(groups):
+def test_old_list_stays_in_effect_until_new_one_is_loaded(groups):
     rows = [[b"9", b"198.51.100.%d" % (n % 250), None, None, None, None, None] for n in range(900)]
     steps = groups.replacing(rows)
     seen = [groups.group_of("198.51.100.77", 1) for _ in steps]
@@ -164,7 +164,7 @@ def test_get_source_group(groups):
     assert AddressGroups().group_of("8.8.8.8", 1) == -1
 
 
-def test_what_a_policy_asks(tmp_path):
+def test_source_group_and_check_source_address_in_policy(tmp_path):
     here = world(tmp_path)
     asked = Request(here.worker, request(), CALLER, 0)
     assert asked.source_group == -1

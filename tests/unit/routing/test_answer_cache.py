@@ -1,4 +1,4 @@
-"""Answers of the database that all workers of a node keep: whose room is whose."""
+"""Tests for the database result cache shared by a node's workers, and its capacity rules."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ NOW = 1_700_000_000
 
 
 class OvertakenTable(AnswerTable):
-    """Another process keeps an answer between our look at a record and our commit, so often."""
+    """A table in which another process commits between snapshot and commit, `times` times."""
 
     KIND = b"answers"
     times = 0
@@ -39,11 +39,11 @@ def cache(tmp_path: Path) -> AnswerCache:
 
 
 def fill_with_strangers(cache: AnswerCache, now: int = NOW) -> int:
-    """Somebody tries invented names; how many of them are kept."""
+    """Cache negative results for many unknown user names; return how many were stored."""
     return sum(cache.keep(b"nobody %d" % n, ABSENT, b"", now) for n in range(CAPACITY))
 
 
-def test_invented_names_leave_room_for_users(cache):
+def test_negative_entries_leave_capacity_for_real_users(cache):
     cache.keep(b"bob", FOUND, b"his hashes", NOW)
     assert fill_with_strangers(cache) == cache.table.capacity // 4
     hashes = b"\n" + bytes(range(256)) + b" "  # may be any bytes
@@ -55,23 +55,23 @@ def test_invented_names_leave_room_for_users(cache):
     assert cache.keep(b"nobody", ABSENT, b"", NOW + 1), "there is room again"
 
 
-def test_users_take_none_of_the_room_for_invented_names(cache):
-    """What counts stands in the table, for all processes and at any time."""
+def test_real_users_do_not_reduce_negative_entry_quota(cache):
+    """The count is stored in the table, so it applies to all processes at all times."""
     for n in range(50):
         cache.keep(b"user %d" % n, FOUND, b"", NOW)
     assert fill_with_strangers(cache, NOW + 1) == cache.table.capacity // 4
     assert not cache.keep(b"one more", ABSENT, b"", NOW + 2)
 
 
-def test_a_user_who_is_deleted_meanwhile_has_no_password_left(cache):
+def test_deleted_user_loses_cached_password_even_if_quota_is_full(cache):
     cache.keep(b"bob", FOUND, b"his hashes", NOW)
     fill_with_strangers(cache)
     assert not cache.keep(b"bob", ABSENT, b"", NOW)
     assert cache.look(b"bob").state == UNKNOWN
 
 
-def test_what_another_process_keeps_meanwhile_is_replaced_all_the_same(cache):
-    """Else a password that an operator has had forgotten would be good for longer."""
+def test_concurrently_written_entry_is_still_replaced(cache):
+    """Otherwise a password that an operator has flushed would stay valid."""
     assert not cache.forget(b"bob"), "there is nothing to forget"
     for times, is_done in ((4, True), (5, False)):
         cache.table.times = times
@@ -81,13 +81,13 @@ def test_what_another_process_keeps_meanwhile_is_replaced_all_the_same(cache):
         assert cache.look(b"bob").state == (UNKNOWN if is_done else FOUND)
 
 
-def test_one_process_asks_at_a_time(cache):
-    seen = cache.look(b"bob")  # by several at one moment
+def test_only_one_process_queries_at_a_time(cache):
+    seen = cache.look(b"bob")  # seen by several processes at once
     assert [cache.may_ask(b"bob", seen, NOW) for _ in "abc"] == [True, False, False]
     for since, may in ((2, False), (3, True)):
         assert cache.may_ask(b"bob", cache.look(b"bob"), NOW + since) == may
     fill_with_strangers(cache)
-    for _ in range(2):  # nobody knows of it, so each asks
+    for _ in range(2):  # the pending query cannot be recorded, so each process queries
         assert cache.may_ask(b"eve", cache.look(b"eve"), NOW)
     cache.keep(b"alice", FOUND, b"her hashes", NOW)
     assert [cache.may_ask(b"alice", cache.look(b"alice"), NOW + 450) for _ in "ab"] == [True, False]
@@ -97,18 +97,18 @@ def test_one_process_asks_at_a_time(cache):
 
 
 @pytest.mark.parametrize("state", [FOUND, ABSENT])
-def test_an_answer_that_holds_for_a_second_is_asked_for_after_that(cache, state):
-    """Nobody else is at it: whoever waited for that would do so in vain."""
+def test_entry_with_one_second_ttl_is_queried_again_after_expiry(cache, state):
+    """No other process has a query pending, so waiting for one would never succeed."""
     brief = AnswerCache(cache.table, ttl=1, negative_ttl=1, stale_seconds=60)
     brief.keep(b"bob", state, b"", NOW)
     asks = [brief.may_ask(b"bob", brief.look(b"bob"), NOW + since) for since in (0, 1, 1, 2)]
     assert asks == [False, True, False, False]
 
 
-def test_what_may_serve_keeps_its_place(cache):
+def test_usable_entry_does_not_expire_from_table(cache):
     cache.keep(b"bob", FOUND, b"", NOW)
     cache.keep(b"eve", ABSENT, b"", NOW)
-    for since, seconds in ((3, 30), (27, 30), (30, 33)):  # while somebody asks
+    for since, seconds in ((3, 30), (27, 30), (30, 33)):  # while a query is pending
         assert cache.may_ask(b"eve", cache.look(b"eve"), NOW + since)
         assert cache.table.expires_at(b"eve") == NOW + seconds
     assert cache.may_ask(b"carol", cache.look(b"carol"), NOW)
@@ -116,7 +116,7 @@ def test_what_may_serve_keeps_its_place(cache):
     assert cache.table.units == 2, "a name that is being asked for may be invented too"
 
 
-def test_a_damaged_record_is_as_good_as_none(cache):
+def test_corrupt_entry_is_treated_as_missing(cache):
     for payload in (b"", b"\1short", bytes(20), b"\4" * 20):
         stamp = cache.table.snapshot(b"bob")[1]
         cache.table.commit(b"bob", stamp, payload, NOW, 0)
@@ -135,7 +135,7 @@ def test_a_damaged_record_is_as_good_as_none(cache):
         (ABSENT, 450, False, False, False),
     ],
 )
-def test_how_long_an_answer_is_believed(cache, state, seconds, is_fresh, is_ageing, is_tolerable):
+def test_entry_freshness_by_age(cache, state, seconds, is_fresh, is_ageing, is_tolerable):
     cache.keep(b"bob", state, b"x", NOW)
     answer = cache.look(b"bob")
     found = [
@@ -144,15 +144,15 @@ def test_how_long_an_answer_is_believed(cache, state, seconds, is_fresh, is_agei
     assert found == [is_fresh, is_ageing, is_tolerable]
 
 
-def test_for_whom_there_is_no_room_is_asked_all_the_same(cache):
-    """By each process, for none knows of the others."""
+def test_user_is_still_queried_when_cache_is_full(cache):
+    """Every process queries, because the pending query cannot be recorded."""
     for n in range(2 * CAPACITY):
         cache.keep(b"user %d" % n, FOUND, b"", NOW)
     for _ in range(2):
         assert cache.may_ask(b"bob", cache.look(b"bob"), NOW)
 
 
-def test_a_lock_that_is_held_costs_a_question_and_is_no_error(cache):
+def test_busy_lock_causes_extra_query_but_no_error(cache):
     table = cache.table
     cache.keep(b"bob", FOUND, b"old", NOW)
     hashed = table.hash_of(b"bob")

@@ -1,4 +1,4 @@
-"""Who gets in, who does not, and what they are told."""
+"""Tests for digest authentication: which requests are accepted, and the responses to the rest."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def alice(here: GuardedWorld) -> Phone:
     return Phone(here, b"alice", b"wonderland")
 
 
-def test_a_phone_with_the_password_registers(here: GuardedWorld, alice: Phone) -> None:
+def test_register_with_correct_password_succeeds(here: GuardedWorld, alice: Phone) -> None:
     given = alice.asked()
     assert [each.algorithm for each in given] == [b"SHA-256", b"MD5"]  # RFC 8760: strongest first
     assert {each.realm for each in given} == {b"example.com"}
@@ -49,8 +49,8 @@ def test_a_phone_with_the_password_registers(here: GuardedWorld, alice: Phone) -
     assert here.count("sipherd:auth_accepted") == 1
 
 
-def test_a_keep_alive_needs_no_password(here: GuardedWorld, alice: Phone) -> None:
-    """Monitors and trunks have none, and take anything but 200 for a fault."""
+def test_options_ping_to_server_is_not_challenged(here: GuardedWorld, alice: Phone) -> None:
+    """Monitors and trunks have no password and treat anything but 200 as a failure."""
     assert alice.send(b"OPTIONS", uri=b"sip:example.com")[0].status == 200
     assert alice.send(b"OPTIONS", uri=BOB)[0].status == 407
 
@@ -71,7 +71,7 @@ def test_every_algorithm_and_qop(tmp_path: Path, algorithm: int, qop: bytes) -> 
     assert SIZES[algorithm] in (32, 64)
 
 
-def test_a_stranger_and_a_wrong_password_are_told_the_same(here: GuardedWorld) -> None:
+def test_unknown_user_and_wrong_password_are_indistinguishable(here: GuardedWorld) -> None:
     told, worked = [], []
     for user in (b"alice", b"nobody"):
         phone = Phone(here, user, b"guess")
@@ -88,13 +88,15 @@ def test_a_stranger_and_a_wrong_password_are_told_the_same(here: GuardedWorld) -
     assert here.count("sipherd:auth_wrong") == 4
 
 
-def test_a_new_password_and_a_new_user_hold_at_once(here: GuardedWorld, alice: Phone) -> None:
+def test_new_password_and_new_user_take_effect_within_seconds(
+    here: GuardedWorld, alice: Phone
+) -> None:
     assert alice.register() == 200
     carol = Phone(here, b"carol", b"christmas")
     assert carol.register() == 401
     here.database.users |= {b"alice": b"looking-glass", b"carol": b"christmas"}
     assert carol.register() == 401
-    here.wait(4)  # so long an answer of the database is as good as new
+    here.wait(4)  # a database result this recent is not queried again
     assert alice.register() == 200
     other = Phone(here, b"alice", b"looking-glass")
     other.call_id = b"other"
@@ -103,17 +105,19 @@ def test_a_new_password_and_a_new_user_hold_at_once(here: GuardedWorld, alice: P
     assert carol.register() == 200
 
 
-def test_who_guesses_does_not_keep_the_database_busy(here: GuardedWorld, alice: Phone) -> None:
+def test_password_guessing_causes_limited_database_queries(
+    here: GuardedWorld, alice: Phone
+) -> None:
     guessers = [Phone(here, b"user%d" % number, b"guess") for number in range(50)]
     here.database.users |= {guesser.user: b"secret" for guesser in guessers}
-    for _ in range(3):  # the third time as many as the second
+    for _ in range(3):  # the third round causes as many queries as the second
         before = len(here.database.asked)
         assert [guesser.register() for guesser in guessers] == [401] * 50
         here.wait(4)
     assert len(here.database.asked) - before == 20
 
 
-def test_who_guesses_is_in_the_log(here: GuardedWorld) -> None:
+def test_failed_authentication_is_logged(here: GuardedWorld) -> None:
     noted: list[str] = []
     here.worker.features[Toolbox].bans = SimpleNamespace(note_wrong_password=noted.append)
     for user in (b"alice", b"Nobody"):
@@ -133,7 +137,7 @@ def test_who_guesses_is_in_the_log(here: GuardedWorld) -> None:
     assert noted == 3 * [PHONE.host.decode()], "who does it too often is banned"
 
 
-def test_who_wants_what_is_not_for_him_is_in_the_log(here: GuardedWorld) -> None:
+def test_forbidden_relay_attempt_is_logged(here: GuardedWorld) -> None:
     mallory = Phone(here, b"mallory", b"")
     elsewhere = {"uri": b"sip:1@bank.example", "sender": b"sip:mallory@evil.example"}
     assert [each.status for each in mallory.send(b"MESSAGE", **elsewhere)] == [403]
@@ -168,7 +172,9 @@ BOTH, OLD = (MD5, SHA_256), b"baresip v1.0.0 (x86_64/linux)"
         (BOTH, b"webaresip v1.0.0", [b"SHA-256", b"MD5"]),
     ],
 )
-def test_phones_that_give_up_at_other_algorithms(tmp_path, configured, agent, algorithms):
+def test_user_agents_that_fail_on_sha256_are_offered_md5_only(
+    tmp_path, configured, agent, algorithms
+):
     alice = Phone(GuardedWorld(tmp_path, algorithms=configured), b"alice", b"wonderland")
     asked = alice.asked(headers=b"User-Agent: %b\r\n" % agent)
     assert [each.algorithm for each in asked] == algorithms
@@ -177,14 +183,14 @@ def test_phones_that_give_up_at_other_algorithms(tmp_path, configured, agent, al
 # -- nonces -------------------------------------------------------------------------------------
 
 
-def test_a_nonce_may_be_used_again_with_a_higher_nc(here: GuardedWorld, alice: Phone) -> None:
+def test_nonce_may_be_reused_with_unused_nc(here: GuardedWorld, alice: Phone) -> None:
     given = alice.asked()[0]
     for nc in (1, 2, 3, 10, 7, 8):
         assert alice.send(headers=alice.answering(given, nc=nc))[0].status == 200
     assert here.count("sipherd:auth_challenges") == 1
 
 
-def test_a_replay_is_refused_on_any_worker(here: GuardedWorld, alice: Phone) -> None:
+def test_replay_is_rejected_on_any_worker(here: GuardedWorld, alice: Phone) -> None:
     given = alice.asked()[0]
     line = alice.answering(given)
     assert alice.send(headers=line)[0].status == 200
@@ -198,7 +204,7 @@ def test_a_replay_is_refused_on_any_worker(here: GuardedWorld, alice: Phone) -> 
     assert here.count("sipherd:auth_replays") == 2
 
 
-def test_a_retransmission_is_no_replay(here: GuardedWorld, alice: Phone) -> None:
+def test_retransmission_is_not_a_replay(here: GuardedWorld, alice: Phone) -> None:
     line = alice.answering(alice.asked()[0])
     assert alice.send(headers=line)[0].status == 200
     alice.cseq -= 1
@@ -209,7 +215,7 @@ def test_a_retransmission_is_no_replay(here: GuardedWorld, alice: Phone) -> None
 
 
 @pytest.mark.parametrize(("port", "status"), [(5060, 200), (5061, 401)])
-def test_only_a_phone_itself_repeats_what_another_worker_has_answered(
+def test_retransmission_to_another_worker_needs_same_source_port(
     here: GuardedWorld, alice: Phone, port: int, status: int
 ) -> None:
     line = alice.answering(alice.asked()[0])
@@ -220,7 +226,7 @@ def test_only_a_phone_itself_repeats_what_another_worker_has_answered(
     assert alice.send(headers=line)[0].status == status
 
 
-def test_a_nonce_whose_uses_another_node_counts_is_stale(here: GuardedWorld, alice: Phone) -> None:
+def test_nonce_counted_by_another_node_is_stale(here: GuardedWorld, alice: Phone) -> None:
     used = []
     for node in (1, 2):
         here.nonces = Nonces(SECRET, 1, lifetime_ms=LIFETIME_MS, node=node)
@@ -233,8 +239,8 @@ def test_a_nonce_whose_uses_another_node_counts_is_stale(here: GuardedWorld, ali
         assert alice.send(headers=alice.answering(used[0]))[0].status == 200
 
 
-def test_a_nonce_may_be_bound_to_the_host_that_has_got_it(here: GuardedWorld, alice: Phone) -> None:
-    """By whatever port: a NAT may give it another."""
+def test_nonce_can_be_bound_to_source_ip(here: GuardedWorld, alice: Phone) -> None:
+    """The source port may differ, because a NAT can change it."""
     here.nonces = Nonces(SECRET, 1, lifetime_ms=LIFETIME_MS, binds_source=True)
     here.start_worker()
     given = alice.asked()[0]
@@ -243,7 +249,7 @@ def test_a_nonce_may_be_bound_to_the_host_that_has_got_it(here: GuardedWorld, al
         assert alice.send(headers=alice.answering(given, nc=nc))[0].status == status
 
 
-def test_a_nonce_that_has_expired_is_stale(here: GuardedWorld, alice: Phone) -> None:
+def test_expired_nonce_is_stale(here: GuardedWorld, alice: Phone) -> None:
     given = alice.asked()[0]
     here.wait(301)
     (answer,) = alice.send(headers=alice.answering(given))
@@ -254,15 +260,15 @@ def test_a_nonce_that_has_expired_is_stale(here: GuardedWorld, alice: Phone) -> 
     assert here.count("sipherd:auth_stale") == 1
 
 
-def test_a_nonce_that_is_not_ours(here: GuardedWorld, alice: Phone) -> None:
+def test_forged_nonce_gets_new_challenge(here: GuardedWorld, alice: Phone) -> None:
     given = alice.asked()[0]
     for forged in (b"f" + given.nonce[1:], given.nonce[:-1], b""):
         (answer,) = alice.send(headers=alice.answering(given._replace(nonce=forged)))
         assert (answer.status, [each.stale for each in challenges(answer)]) == (401, [False] * 2)
-    assert here.database.asked == []  # nobody without a nonce of ours makes us ask
+    assert here.database.asked == []  # no database query without a valid nonce
 
 
-def test_a_caller_is_asked_again_as_by_a_proxy(here: GuardedWorld, alice: Phone) -> None:
+def test_failed_invite_authentication_gets_407_again(here: GuardedWorld, alice: Phone) -> None:
     sha, md5 = alice.asked(INVITE, uri=BOB)
     right = alice.answering(sha, INVITE, target=BOB)
     assert alice.send(INVITE, right, uri=BOB)[-1].status == 404
@@ -273,7 +279,7 @@ def test_a_caller_is_asked_again_as_by_a_proxy(here: GuardedWorld, alice: Phone)
         assert alice.send(INVITE, line, uri=BOB)[-1].status == 407
 
 
-def test_who_knows_no_algorithms_answers_whichever_stands_first(tmp_path: Path) -> None:
+def test_md5_only_phone_may_use_nonce_of_first_challenge(tmp_path: Path) -> None:
     here = GuardedWorld(tmp_path, calculate_ha1=False, algorithms=(MD5, SHA_256, SHA_512_256))
     here.nonces = Nonces(SECRET, 1, lifetime_ms=LIFETIME_MS, binds_source=True)
     here.start_worker()
@@ -284,16 +290,16 @@ def test_who_knows_no_algorithms_answers_whichever_stands_first(tmp_path: Path) 
     assert alice.send(headers=alice.answering(md5._replace(nonce=sha.nonce)))[0].status == 200
 
 
-def test_a_nonce_is_for_one_realm(here: GuardedWorld, alice: Phone) -> None:
+def test_nonce_is_valid_for_one_realm_only(here: GuardedWorld, alice: Phone) -> None:
     sha, md5 = alice.asked()
-    crossed = alice.answering(md5._replace(nonce=sha.nonce))  # it knows nothing of algorithms
+    crossed = alice.answering(md5._replace(nonce=sha.nonce))  # a nonce is not bound to an algorithm
     assert alice.send(headers=crossed)[0].status == 200
     elsewhere = alice.answering(sha._replace(realm=b"example.org"))
     assert alice.send(headers=elsewhere)[0].status == 401
     assert here.count("sipherd:auth_wrong") == 0
 
 
-def test_a_sibling_takes_our_nonce(tmp_path: Path, alice: Phone) -> None:
+def test_nonce_is_accepted_by_node_with_same_secret(tmp_path: Path, alice: Phone) -> None:
     (tmp_path / "b").mkdir()
     sibling = GuardedWorld(tmp_path / "b")
     given = alice.asked()[0]
@@ -301,17 +307,19 @@ def test_a_sibling_takes_our_nonce(tmp_path: Path, alice: Phone) -> None:
     assert alice.send(headers=alice.answering(given))[0].status == 200
 
 
-# -- what the credentials are for -----------------------------------------------------------------
+# -- Scope of the credentials ---------------------------------------------------------------------
 
 
-def test_a_proxy_before_us_may_rewrite_the_uri(tmp_path: Path) -> None:
+def test_digest_uri_mismatch_is_accepted_without_check_uri(tmp_path: Path) -> None:
     alice = Phone(GuardedWorld(tmp_path, check_uri=False), b"alice", b"wonderland")
     line = alice.answering(alice.asked()[0], target=b"sip:sbc.example.org")
     assert alice.send(headers=line)[0].status == 200
 
 
 @pytest.mark.parametrize("to", [BOB, b"sip:anonymous@example.com"])
-def test_nobody_registers_for_somebody_else(here: GuardedWorld, alice: Phone, to: bytes) -> None:
+def test_register_for_another_users_aor_gets_403(
+    here: GuardedWorld, alice: Phone, to: bytes
+) -> None:
     line = alice.answering(alice.asked()[0])
     (answer,) = alice.send(headers=line, to=to)
     assert (answer.status, answer.reason) == (403, b"Forbidden auth ID")
@@ -319,7 +327,7 @@ def test_nobody_registers_for_somebody_else(here: GuardedWorld, alice: Phone, to
     assert here.count("sipherd:auth_not_owner") == 1
 
 
-def test_a_domain_that_is_not_ours_is_named_before_a_password_is_asked_for(
+def test_register_for_foreign_domain_gets_404_without_challenge(
     here: GuardedWorld, alice: Phone
 ) -> None:
     (answer,) = alice.send(uri=b"sip:example.org", to=b"sip:alice@example.org")
@@ -327,7 +335,7 @@ def test_a_domain_that_is_not_ours_is_named_before_a_password_is_asked_for(
     assert here.count("sipherd:auth_challenges") == 0
 
 
-def test_an_alias_may_be_registered_and_a_uri_too(here: GuardedWorld, alice: Phone) -> None:
+def test_user_may_register_own_aliases_and_uris(here: GuardedWorld, alice: Phone) -> None:
     here.database.aliases[b"sales", b"example.com"] = (b"alice", b"example.com")
     here.database.uris[b"alice"] = [b"alice.smith", b"desk", b"reception"]
     given = alice.asked()[0]
@@ -343,8 +351,8 @@ def test_an_alias_may_be_registered_and_a_uri_too(here: GuardedWorld, alice: Pho
     assert len(here.database.asked) == asked, "what is known of names holds for longer"
 
 
-def test_a_name_may_have_its_domain_behind_it(here: GuardedWorld, alice: Phone) -> None:
-    """However that is written, and though the phone has hashed the name alone."""
+def test_digest_username_may_include_domain(here: GuardedWorld, alice: Phone) -> None:
+    """The domain is case-insensitive, and the phone may have hashed the user name alone."""
     here.database.domains = [b"example.com"]
     given = alice.asked()[0]
     names = {b"alice@Example.COM": 200, b"alice@else.example": 401, b"nobody@example.com": 401}
@@ -355,7 +363,7 @@ def test_a_name_may_have_its_domain_behind_it(here: GuardedWorld, alice: Phone) 
     assert all(name for _, (name, _) in here.database.asked)
 
 
-def test_more_nonces_than_have_a_place_are_counted(here: GuardedWorld) -> None:
+def test_nonce_table_evictions_are_counted(here: GuardedWorld) -> None:
     here.used = NonceTable.create(None, 1, LIFETIME_MS, WALL_MS - 1_000_000)
     here.start_worker()
     for number in range(here.used.capacity + 1):
@@ -366,7 +374,7 @@ def test_more_nonces_than_have_a_place_are_counted(here: GuardedWorld) -> None:
     assert here.count("sipherd:nonces_evicted") == here.used.evicted > 0
 
 
-def test_a_call_is_authenticated_and_its_credentials_stay_here(
+def test_invite_is_authenticated_and_own_credentials_are_removed(
     here: GuardedWorld, alice: Phone
 ) -> None:
     bob = Phone(here, b"bob", b"builder")
@@ -380,13 +388,13 @@ def test_a_call_is_authenticated_and_its_credentials_stay_here(
     alice.cseq += 1
     bearer = b"Authorization: Bearer 7\r\n"
     first, _, rest = alice.text(INVITE, bearer + foreign, uri=BOB, to=BOB).partition(b"\r\n")
-    sent = here.deliver(first + b"\r\n" + 2 * line + rest, PHONE)  # wherever they stand
+    sent = here.deliver(first + b"\r\n" + 2 * line + rest, PHONE)  # in any header position
     (forwarded,) = [one.message for one in sent if one.to == THIEF]
     assert forwarded.named(b"Proxy-Authorization") == [foreign[21:-2]]
     assert forwarded.named(b"Authorization") == [b"Bearer 7"]
 
 
-def test_a_registrar_behind_us_may_ask_for_the_same_password(tmp_path: Path) -> None:
+def test_forwarded_register_keeps_credentials_for_upstream_registrar(tmp_path: Path) -> None:
     async def policy(request: Request) -> None:
         if await request.authorize():
             request.relay([target_for(b"sip:198.51.100.66:5060")])
@@ -398,18 +406,16 @@ def test_a_registrar_behind_us_may_ask_for_the_same_password(tmp_path: Path) -> 
     assert forwarded.named(b"Authorization") == [line[15:-2]]
 
 
-def test_calls_from_elsewhere_to_our_users_need_no_password(here: GuardedWorld) -> None:
+def test_call_from_foreign_domain_to_local_user_is_not_challenged(here: GuardedWorld) -> None:
     stranger = Phone(here, b"zoe", b"")
     answers = stranger.send(INVITE, uri=BOB, to=BOB, sender=b"sip:zoe@example.org")
     assert answers[-1].status == 404
 
 
-# -- several lines, odd lines ---------------------------------------------------------------------
+# -- Multiple and unusual Authorization headers ---------------------------------------------------
 
 
-def test_the_strongest_of_several_lines_for_our_realm_counts(
-    here: GuardedWorld, alice: Phone
-) -> None:
+def test_strongest_credentials_for_own_realm_are_used(here: GuardedWorld, alice: Phone) -> None:
     sha, md5 = alice.asked()
     other = alice.answering(sha._replace(realm=b"example.org"))
     wrong = Phone(here, b"alice", b"wrong").answering(md5)
@@ -423,14 +429,14 @@ def test_the_strongest_of_several_lines_for_our_realm_counts(
 
 
 @pytest.mark.parametrize("algorithm", [b"AKAv1-MD5", b"SHA-1", b"MD5-", b'""'])
-def test_an_unknown_algorithm_is_as_good_as_none(alice: Phone, algorithm: bytes) -> None:
+def test_unknown_algorithm_is_rejected(alice: Phone, algorithm: bytes) -> None:
     line = alice.answering(alice.asked()[1], algorithm=algorithm)
     assert alice.send(headers=line)[0].status in (400, 401)
 
 
 @pytest.mark.parametrize("algorithm", sorted(NAMES))
-def test_the_form_without_qop_only_where_it_is_allowed(tmp_path: Path, algorithm: int) -> None:
-    """And for no session."""
+def test_rfc2069_digest_is_accepted_only_if_allowed(tmp_path: Path, algorithm: int) -> None:
+    """It is never accepted with a -sess algorithm."""
     for allowed in (False, True):
         (folder := tmp_path / str(allowed)).mkdir()
         here = GuardedWorld(folder, allow_rfc2069=allowed, algorithms=(algorithm,))
@@ -439,19 +445,19 @@ def test_the_form_without_qop_only_where_it_is_allowed(tmp_path: Path, algorithm
         line = alice.answering(given, qop=b"", cnonce=b"")
         is_taken = allowed and not given.algorithm.endswith(b"-sess")
         assert alice.send(headers=line)[0].status == (200 if is_taken else 401)
-        # without nc a nonce is good for one request
+        # without nc, a nonce is valid for one request only
         assert alice.send(headers=line)[0].status == 401
         assert here.count("sipherd:auth_replays") == is_taken
         assert alice.send(headers=alice.answering(given))[0].status == (401 if is_taken else 200)
         assert alice.send(headers=alice.answering(given, nc=2))[0].status == 200
 
 
-def test_a_qop_that_was_not_offered(here: GuardedWorld, alice: Phone) -> None:
+def test_qop_that_was_not_offered_is_rejected(here: GuardedWorld, alice: Phone) -> None:
     line = alice.answering(alice.asked()[0], qop=b"auth-int")
     assert alice.send(headers=line)[0].status == 401
 
 
-def test_of_two_qops_that_are_offered_either_will_do(tmp_path: Path) -> None:
+def test_either_offered_qop_is_accepted(tmp_path: Path) -> None:
     alice = Phone(GuardedWorld(tmp_path, qop=b"auth,auth-int"), b"alice", b"wonderland")
     assert b'qop="auth,auth-int"' in alice.send()[0].data
     for qop in (b"auth", b"auth-int"):
@@ -462,7 +468,7 @@ HOSTILE = (b"'", b'"', b"\\", b"%00", b"\x00", b"--", b";", "😀".encode(), b"\
 
 
 @pytest.mark.parametrize("piece", HOSTILE)
-def test_what_would_hurt_a_database_reaches_it_as_a_value_or_not_at_all(
+def test_sql_injection_in_username_is_bound_as_value_or_rejected(
     here: GuardedWorld, alice: Phone, piece: bytes
 ) -> None:
     given = alice.asked()[0]
@@ -480,14 +486,14 @@ def test_what_would_hurt_a_database_reaches_it_as_a_value_or_not_at_all(
 # -- the database ---------------------------------------------------------------------------------
 
 
-def test_ha1_columns_serve_as_well_as_a_password(tmp_path: Path) -> None:
+def test_ha1_columns_work_like_plaintext_password(tmp_path: Path) -> None:
     here = GuardedWorld(tmp_path, calculate_ha1=False)
     md5, sha, _ = ha1s_of(b"alice", b"example.com", b"wonderland")
     here.database.columns[b"alice"] = [
         md5.upper() + b" ",
         sha,
         md5,
-    ]  # the last is none of its column
+    ]  # the last value is invalid for its column
     alice = Phone(here, b"alice", b"wonderland")
     for given in alice.asked():
         assert alice.send(headers=alice.answering(given, nc=int(given.algorithm == b"MD5") + 1))
@@ -498,10 +504,10 @@ def test_ha1_columns_serve_as_well_as_a_password(tmp_path: Path) -> None:
     (answer,) = bob.send(headers=bob.answering(bob.asked()[0]))
     assert here.count("sipherd:auth_no_hash") == 1
     assert "login refused" not in [event for _, event, _ in here.log.events], "nobody guesses"
-    (weaker,) = challenges(answer)  # he may have the other hash
+    (weaker,) = challenges(answer)  # the user may have the other hash
     assert (weaker.algorithm, weaker.stale) == (b"MD5", True)
     assert bob.send(headers=bob.answering(weaker))[0].status == 200
-    carol = Phone(here, b"carol", b"nobody")  # and who does not exist is told the same
+    carol = Phone(here, b"carol", b"nobody")  # an unknown user gets the same response
     (answer,) = carol.send(headers=carol.answering(carol.asked()[0]))
     assert [each._replace(nonce=weaker.nonce) for each in challenges(answer)] == [weaker]
     (answer,) = carol.send(headers=carol.answering(challenges(answer)[0]))
@@ -513,8 +519,8 @@ def test_ha1_columns_serve_as_well_as_a_password(tmp_path: Path) -> None:
     assert len(here.database.asked) == asked, "it is known that he has the other hash"
 
 
-def test_nobody_gets_in_by_what_stands_for_a_missing_hash(tmp_path: Path) -> None:
-    """It is the same for all who lack one, and for all who do not exist, and can be read here."""
+def test_placeholder_for_missing_hash_never_authenticates(tmp_path: Path) -> None:
+    """The placeholder is public, and the same for all missing hashes and unknown users."""
     here = GuardedWorld(tmp_path, calculate_ha1=False)
     md5, *_ = ha1s_of(b"bob", b"example.com", b"builder")
     here.database.columns[b"bob"] = [md5, None, None]
@@ -522,7 +528,7 @@ def test_nobody_gets_in_by_what_stands_for_a_missing_hash(tmp_path: Path) -> Non
     for name in (b"bob", b"nobody"):
         phone = Phone(here, name, b"")
         given = phone.asked()[0]
-        for nc in (1, 2):  # the second time it is known what he has
+        for nc in (1, 2):  # the second time the user's hashes are cached
             line = phone.answering(given, nc=nc, ha1=NOBODY[1])
             assert phone.send(headers=line)[0].status == 401
 
@@ -532,7 +538,9 @@ def test_nobody_gets_in_by_what_stands_for_a_missing_hash(tmp_path: Path) -> Non
     [((SHA_256, MD5), 1, True), ((SHA_256,), 0, True), ((SHA_256, MD5), 0, False)],
     ids=["stronger", "not configured", "not offered"],
 )
-def test_a_hash_that_nobody_will_be_asked_for_next_is_no_excuse(tmp_path, offered, kind, has_md5):
+def test_missing_hash_is_logged_as_failure_if_no_fallback_is_offered(
+    tmp_path, offered, kind, has_md5
+):
     here = GuardedWorld(tmp_path, calculate_ha1=False, algorithms=offered)
     here.auth.offer((has_md5, True, False))
     ha1s = ha1s_of(b"bob", b"example.com", b"builder")
@@ -542,7 +550,7 @@ def test_a_hash_that_nobody_will_be_asked_for_next_is_no_excuse(tmp_path, offere
     assert [event for _, event, _ in here.log.events] == ["login refused"]
 
 
-def test_who_has_no_password_does_not_get_in_without_one(here: GuardedWorld) -> None:
+def test_user_with_empty_password_cannot_authenticate(here: GuardedWorld) -> None:
     here.database.users[b"carol"] = b""
     assert Phone(here, b"carol", b"").register() == 401
     assert here.log.events[-1][1] == "login refused"
@@ -553,8 +561,8 @@ def test_who_has_no_password_does_not_get_in_without_one(here: GuardedWorld) -> 
     assert carol.register() == 200, "her first one holds at once"
 
 
-@pytest.mark.parametrize("seconds", [500, 10_000])  # while an answer is believed, and after
-def test_a_database_that_is_away_stops_nobody_it_has_let_in(
+@pytest.mark.parametrize("seconds", [500, 10_000])  # within the cache TTL, and after it
+def test_cached_users_authenticate_while_database_is_down(
     here: GuardedWorld, alice: Phone, seconds: int
 ) -> None:
     assert alice.register() == 200
@@ -572,13 +580,13 @@ def test_a_database_that_is_away_stops_nobody_it_has_let_in(
     asked = len(here.database.asked)
     assert bob.send(headers=bob.answering(given, nc=2))[0].status == 503
     assert alice.register() == 200
-    assert len(here.database.asked) == asked  # it is left in peace for a moment
+    assert len(here.database.asked) == asked  # no new query during the backoff
     here.database.away = False
     here.wait(3)
     assert bob.send(headers=bob.answering(given, nc=3))[0].status == 200
 
 
-def test_a_database_that_hangs_costs_the_unknown_two_seconds(
+def test_hanging_database_yields_503_for_uncached_user_after_2_seconds(
     here: GuardedWorld, alice: Phone
 ) -> None:
     here.database.silent = True
@@ -591,28 +599,26 @@ def test_a_database_that_hangs_costs_the_unknown_two_seconds(
     assert bob.register() == 503, "at once: for a second nobody else tries"
 
 
-def test_a_password_that_was_changed_is_noticed_in_time(here: GuardedWorld, alice: Phone) -> None:
+def test_password_change_is_noticed_by_cache_refresh(here: GuardedWorld, alice: Phone) -> None:
     assert alice.register() == 200
     here.database.users[b"alice"] = b"looking glass"
     here.wait(500)
-    assert alice.register() == 200  # what is known still holds, and is asked for anew
+    assert alice.register() == 200  # the cached password still applies and is refreshed
     assert alice.register() == 401
     alice.password = b"looking glass"
     assert alice.register() == 200
 
 
-def test_a_challenge_is_not_much_larger_than_what_it_answers(
-    here: GuardedWorld, alice: Phone
-) -> None:
+def test_challenge_amplification_is_limited(here: GuardedWorld, alice: Phone) -> None:
     request = alice.text(b"REGISTER")
     (answer,) = here.deliver(request, PHONE)
     assert len(answer.data) <= 1.8 * len(request)
 
 
-# -- other calls of a policy ----------------------------------------------------------------------
+# -- Other policy API calls -----------------------------------------------------------------------
 
 
-def test_a_policy_may_look_behind_an_alias_and_ask_anybody(tmp_path: Path) -> None:
+def test_policy_may_resolve_alias_and_challenge_any_request(tmp_path: Path) -> None:
     seen: list[tuple[bool, bytes]] = []
 
     async def policy(request: Request) -> None:
@@ -637,10 +643,10 @@ def test_a_policy_may_look_behind_an_alias_and_ask_anybody(tmp_path: Path) -> No
     assert (zoe.send(b"MESSAGE", uri=b"sip:odd@example.org")[0].status, len(seen)) == (400, 5)
 
 
-# -- when it cannot be decided ----------------------------------------------------------------
+# -- Cases that cannot be decided -------------------------------------------------------------
 
 
-def test_only_hashes_that_some_user_has_are_asked_for(tmp_path: Path) -> None:
+def test_only_algorithms_with_stored_hashes_are_offered(tmp_path: Path) -> None:
     here = GuardedWorld(tmp_path, calculate_ha1=False)
     alice = Phone(here, b"alice", b"wonderland")
     for has_sha, names in ((False, [b"MD5"]), (True, [b"SHA-256", b"MD5"])):
@@ -650,7 +656,7 @@ def test_only_hashes_that_some_user_has_are_asked_for(tmp_path: Path) -> None:
     assert len(alice.asked()) == 2, "nobody is there yet"
     here.worker.features[
         Toolbox
-    ].find_password = here.auth.offer  # who gives passwords has all hashes
+    ].find_password = here.auth.offer  # a password callback supports all algorithms
     here.auth.offer((True, False, False))
     assert len(alice.asked()) == 2
 
@@ -662,7 +668,7 @@ def test_only_hashes_that_some_user_has_are_asked_for(tmp_path: Path) -> None:
         ((False, True, True), [(b"SHA-512-256", False), (b"SHA-256", False)]),
     ],
 )
-def test_who_fails_is_offered_the_weaker_hashes_that_some_user_has(tmp_path, hashes, again):
+def test_failure_is_challenged_with_weaker_algorithms_in_use(tmp_path, hashes, again):
     here = GuardedWorld(tmp_path, calculate_ha1=False, algorithms=(MD5, SHA_256, SHA_512_256))
     here.auth.offer(hashes)
     guesser = Phone(here, b"alice", b"guess")
@@ -670,8 +676,8 @@ def test_who_fails_is_offered_the_weaker_hashes_that_some_user_has(tmp_path, has
     assert [(each.algorithm, each.stale) for each in challenges(answer)] == again
 
 
-def test_a_session_is_no_other_hash(tmp_path: Path) -> None:
-    """Neither to be offered after a failure, nor to hide a weaker one that a user has."""
+def test_sess_variant_is_not_a_separate_hash(tmp_path: Path) -> None:
+    """It is not offered after a failure, and it does not hide a weaker hash that a user has."""
     here = GuardedWorld(tmp_path, calculate_ha1=False, algorithms=(MD5, SHA_256, SHA_256_SESS))
     here.database.columns[b"bob"] = [ha1s_of(b"bob", b"example.com", b"builder")[0], None, None]
     bob = Phone(here, b"bob", b"builder")
@@ -679,7 +685,7 @@ def test_a_session_is_no_other_hash(tmp_path: Path) -> None:
     assert (again.algorithm, here.log.events) == (b"MD5", [])
 
 
-def test_who_goes_to_another_worker_to_wait_has_not_guessed(
+def test_request_handed_to_another_worker_is_not_a_failed_attempt(
     here: GuardedWorld, alice: Phone
 ) -> None:
     line = alice.answering(alice.asked()[0])
@@ -688,16 +694,14 @@ def test_who_goes_to_another_worker_to_wait_has_not_guessed(
     assert (here.count("sipherd:auth_wrong"), here.log.events, here.database.asked) == (0, [], [])
 
 
-def test_with_plain_passwords_every_algorithm_is_asked_for(alice: Phone) -> None:
+def test_plaintext_passwords_offer_every_algorithm(alice: Phone) -> None:
     alice.here.auth.offer((True, False, False))  # type: ignore[attr-defined]
     assert len(alice.asked()) == 2
 
 
 @pytest.mark.parametrize("question", [b"sales", b"alice"])
-def test_whether_a_name_is_his_cannot_be_told_for_now(
-    here: GuardedWorld, alice: Phone, question: bytes
-) -> None:
-    """Whose alias that is, or which other names she has."""
+def test_failed_identity_lookup_gets_503(here: GuardedWorld, alice: Phone, question: bytes) -> None:
+    """Either the alias query or the query for the user's other URIs fails."""
     assert alice.register() == 200
     here.database.refuses = {question}
     line = alice.answering(alice.asked(to=b"sip:sales@example.com")[0])
@@ -708,7 +712,7 @@ def test_whether_a_name_is_his_cannot_be_told_for_now(
     assert (here.count("sipherd:auth_accepted"), here.location.count) == (1, 1), "the first alone"
 
 
-def test_who_cannot_wait_for_the_database_comes_back_later(tmp_path: Path) -> None:
+def test_no_capacity_to_wait_for_password_query_gets_503(tmp_path: Path) -> None:
     here = GuardedWorld(tmp_path, capacity=2)
     here.database.silent = True
     alice, bob = Phone(here, b"alice", b"wonderland"), Phone(here, b"bob", b"builder")
@@ -720,7 +724,7 @@ def test_who_cannot_wait_for_the_database_comes_back_later(tmp_path: Path) -> No
     assert [each.message.status for each in here.collect()] == [200]
 
 
-def test_who_cannot_wait_to_hear_whose_name_that_is_comes_back_later(tmp_path: Path) -> None:
+def test_no_capacity_to_wait_for_alias_query_gets_503(tmp_path: Path) -> None:
     here = GuardedWorld(tmp_path, capacity=2)
     alice, bob = Phone(here, b"alice", b"wonderland"), Phone(here, b"bob", b"builder")
     assert alice.register() == 200
@@ -733,10 +737,10 @@ def test_who_cannot_wait_to_hear_whose_name_that_is_comes_back_later(tmp_path: P
     assert len(here.database.open) == 1, "nobody asks for what nobody waits for"
 
 
-def test_a_policy_asks_by_itself(tmp_path: Path) -> None:
-    """With the realm of the address that has to be the user's, or with another.
+def test_policy_sends_challenge_itself(tmp_path: Path) -> None:
+    """The realm is that of the address to be authenticated, unless the policy gives one.
 
-    Nobody is told that he was right: a phone would send the same password for ever.
+    The challenge never has stale=true, which would make a phone resend the same password forever.
     """
 
     async def policy(request: Request) -> None:
@@ -752,23 +756,25 @@ def test_a_policy_asks_by_itself(tmp_path: Path) -> None:
     ]
 
 
-def test_a_password_is_for_no_name_in_a_domain_that_is_not_ours(tmp_path: Path) -> None:
-    """Though strangers are asked under the realm of our users."""
+def test_password_does_not_authorize_identity_in_foreign_domain(tmp_path: Path) -> None:
+    """This holds although foreign callers are challenged with the local realm."""
 
     async def policy(request: Request) -> None:
         if await request.authorize():
             request.reply(200)
 
     alice = Phone(GuardedWorld(tmp_path, policy=policy), b"alice", b"wonderland")
-    withheld = b"sip:anonymous@anonymous.invalid"  # which is nobody's
+    withheld = b"sip:anonymous@anonymous.invalid"  # belongs to no user
     names = {b"sip:alice@example.com": 200, b"sip:alice@bank.example": 403, withheld: 200}
     for sender, status in names.items():
         line = alice.answering(alice.asked(b"MESSAGE", sender=sender)[0], b"MESSAGE")
         assert alice.send(b"MESSAGE", line, sender=sender)[-1].status == status
 
 
-def test_an_identity_header_does_not_make_a_name_ones_own(here: GuardedWorld, alice: Phone) -> None:
-    """The callee sees the From: only who withholds that is known by another header."""
+def test_p_preferred_identity_does_not_authorize_another_users_from(
+    here: GuardedWorld, alice: Phone
+) -> None:
+    """The callee sees From, so another header identifies the caller only if From is anonymous."""
     said = b"P-Preferred-Identity: <sip:alice@example.com>\r\n"
     call = {"uri": b"sip:x@example.org", "sender": BOB}
     given = alice.asked(INVITE, headers=said, **call)[0]
@@ -781,12 +787,14 @@ def test_an_identity_header_does_not_make_a_name_ones_own(here: GuardedWorld, al
     [
         ({"realm": b"office"}, b"example.com", b"example.com"),
         ({"realm": b"office", "use_domain": False}, b"example.org", b"example.org"),
-        ({"use_domain": False}, b"shop.example.org", b"example.com"),  # anybody can invent that
-        ({"realm": b"example.com"}, b"shop.example.org", b"example.com"),  # she has no row there
+        # any sender can invent that subdomain
+        ({"use_domain": False}, b"shop.example.org", b"example.com"),
+        # alice has no row in that domain
+        ({"realm": b"example.com"}, b"shop.example.org", b"example.com"),
         ({}, b"bank.example", b"example.com"),
     ],
 )
-def test_who_it_is_if_any_address_will_do(tmp_path, options, host, domain):
+def test_authenticated_aor_when_any_identity_is_allowed(tmp_path, options, host, domain):
     async def policy(request: Request) -> None:
         user = await request.authorize(own=False)
         if user is not None:
@@ -801,7 +809,7 @@ def test_who_it_is_if_any_address_will_do(tmp_path, options, host, domain):
     assert alice.send(headers=line, to=to)[0].reason == b"alice@" + domain
 
 
-def test_whose_call_it_is_does_not_depend_on_the_realm(tmp_path: Path) -> None:
+def test_authenticated_aor_does_not_depend_on_realm(tmp_path: Path) -> None:
     async def policy(request: Request) -> None:
         user = await request.authorize()
         if user is not None:
@@ -812,8 +820,12 @@ def test_whose_call_it_is_does_not_depend_on_the_realm(tmp_path: Path) -> None:
     assert alice.send(headers=line)[0].reason == b"alice@example.com"
 
 
-def test_a_nonce_whose_uses_cannot_be_counted_for_now(here: GuardedWorld) -> None:
-    """Another worker is at it. Nobody gets in uncounted, and no phone forgets its password."""
+def test_busy_nonce_table_lock_gets_503(here: GuardedWorld) -> None:
+    """Another worker holds the lock.
+
+    No request may pass without its nonce use being counted, and a 503 does not make a phone discard
+    its password.
+    """
     here.used = NonceTable.create(None, 1, LIFETIME_MS, WALL_MS - 1_000_000)
     here.start_worker()
     here.used.arena.lock(4096)
@@ -845,7 +857,7 @@ def test_each_domain_is_a_realm(
     assert {each.realm for each in given} == {realm}
 
 
-def test_nobody_registers_in_a_domain_that_has_been_taken_out(here: GuardedWorld) -> None:
+def test_register_fails_after_domain_is_removed(here: GuardedWorld) -> None:
     every = (here.worker.identity.domains, here.worker.registrar.rules.domains)
     alice, to = Phone(here, b"alice", b"wonderland"), b"sip:alice@example.net"
     for domains in every:
@@ -862,8 +874,8 @@ def test_nobody_registers_in_a_domain_that_has_been_taken_out(here: GuardedWorld
     assert found[2] != 200
 
 
-def test_credentials_for_a_registrar_stay_here_if_it_was_us(tmp_path: Path) -> None:
-    """A policy may ask a caller with 401, as it asks who registers."""
+def test_authorization_header_for_own_401_is_removed_from_invite(tmp_path: Path) -> None:
+    """A policy may challenge a caller with 401, as it does for REGISTER."""
 
     async def policy(request: Request) -> None:
         if await request.authorize(www=True):
@@ -878,14 +890,14 @@ def test_credentials_for_a_registrar_stay_here_if_it_was_us(tmp_path: Path) -> N
     assert forwarded.named(b"Authorization") == []
 
 
-def test_who_withholds_his_number_is_asked_in_his_own_domain(tmp_path: Path) -> None:
+def test_anonymous_caller_is_challenged_with_realm_of_own_domain(tmp_path: Path) -> None:
     zoe = Phone(GuardedWorld(tmp_path, domains=(b"example.com", b"example.org")), b"zoe", b"")
     said = b"P-Preferred-Identity: <sip:zoe@example.org>\r\n"
     given = zoe.asked(INVITE, headers=said, uri=BOB, sender=b"sip:anonymous@anonymous.invalid")
     assert {each.realm for each in given} == {b"example.org"}
 
 
-def test_a_realm_that_a_policy_names_is_for_all_domains(tmp_path: Path) -> None:
+def test_realm_set_by_policy_applies_to_all_domains(tmp_path: Path) -> None:
     async def policy(request: Request) -> None:
         if await request.authorize(realm="office"):
             request.reply(200)

@@ -1,4 +1,4 @@
-"""Branches are the same whoever computes them, and nobody else can."""
+"""Tests that Via branches are deterministic across workers and cannot be forged."""
 
 import pytest
 
@@ -57,13 +57,13 @@ def branch_of(
     return signer.branch(request, origin, loop, signer.aim_hash(target, b"", b"", 0))
 
 
-def test_the_same_request_gets_the_same_branch_from_any_worker():
+def test_same_request_gets_same_branch_from_any_worker():
     one, other = Signer(b"a secret of the cluster"), Signer(b"a secret of the cluster")
     assert branch_of(one, invite()) == branch_of(other, invite())
     assert len(branch_of(one, invite())) == BRANCH_BYTES
 
 
-def test_whatever_decides_where_a_request_goes_makes_it_no_loop():
+def test_loop_hash_covers_all_routing_inputs():
     """RFC 5393 §4.2.1."""
     signer = Signer(b"a secret of the cluster")
     requests = [
@@ -105,7 +105,7 @@ def test_only_our_own_responses_are_recognised():
         assert not signer.is_ours(odd, b"z9hG4bKa", HOST, response(odd))
 
 
-def test_what_is_signed_may_not_be_cut_elsewhere():
+def test_signed_fields_have_unambiguous_boundaries():
     signer = Signer(b"a secret of the cluster")
     cookies = {signer.route_cookie(*texts) for texts in (
         (b"c1", b"a"), (b"c", b"1a"), (b"c1a", b""), (b"c1", b"", b"a"), (b"c1", b"a", b"1"),
@@ -139,7 +139,7 @@ SIGNED = {
 
 
 def signed() -> dict[str, object]:
-    """All that we sign, under one secret."""
+    """Return one sample of every signed value, computed with a fixed secret."""
     signer, call = Signer(b"a secret of the cluster"), b"c1"
     others = [parse(invite().data.replace(b"INVITE", each)) for each in (b"ACK", b"REGISTER")]
     nonces = Nonces(b"a secret of the cluster", 1, lifetime_ms=1, binds_source=True, node=7)
@@ -162,11 +162,11 @@ def signed() -> dict[str, object]:
     }
 
 
-def test_what_is_signed_is_the_same_at_every_node_and_in_every_version():
-    """Calls go on while a server is upgraded, and between nodes of which one is."""
+def test_signed_values_are_stable_across_nodes_and_releases():
+    """Calls must survive an upgrade and work between nodes of different releases."""
     assert signed() == SIGNED
 
 
-def test_a_short_secret_is_refused():
+def test_short_secret_is_rejected():
     with pytest.raises(ValueError, match="16 bytes"):
         Signer(b"x" * 15)

@@ -1,4 +1,4 @@
-"""Requests for the Contact of a telephone that calls itself otherwise than its account."""
+"""Tests for requests sent to a phone's Contact whose user part differs from its AoR."""
 
 from __future__ import annotations
 
@@ -30,8 +30,8 @@ def kit() -> PolicyKit:
 
 @pytest.mark.parametrize("came_back", [False, True])
 @pytest.mark.parametrize("side", ["callee", "caller"])
-def test_a_transfer_reaches_who_is_in_the_call(kit, side, came_back):
-    """Bob has talked to Carol, and sends Alice to her: Refer-To has her Contact and the call."""
+def test_invite_with_replaces_reaches_party_of_that_dialog(kit, side, came_back):
+    """Bob transfers Alice to Carol; Refer-To has Carol's Contact and a Replaces for Bob's call."""
     if side == "callee":
         invite = kit.request(
             "INVITE", "sip:carol@example.com", caller="sip:bob@example.com", source=BOB
@@ -49,7 +49,7 @@ def test_a_transfer_reaches_who_is_in_the_call(kit, side, came_back):
     answer = kit.answer(
         invite, 200, headers={"Contact": f"<{invite.message.request_uri.decode()}>"}
     )
-    if came_back:  # her connection has ended, and she has registered again
+    if came_back:  # Carol's connection has closed and she has registered again
         worker = kit.world.worker
         worker.flows = Flows([FlowTable.create(0, 7)])
         ((key, _),) = kit.world.dialog_table.scan(0, 10_000)[0]
@@ -63,7 +63,7 @@ def test_a_transfer_reaches_who_is_in_the_call(kit, side, came_back):
     theirs, hers = tags if side == "callee" else tags[::-1]
     call = invite.message.call_id.decode()
     replaces = f"{call} ;To-Tag = {hers}; from-tag={theirs}"
-    wanted = f"{SOFTPHONE};ob"  # as whoever transfers has written it
+    wanted = f"{SOFTPHONE};ob"  # as written by the transferor
     headers = {"Replaces": replaces, "Privacy": "id", "P-Asserted-Identity": "<tel:1>"}
     kit.add_address(1, "192.0.2.1")
     sent = kit.request("INVITE", wanted, headers=headers, source=ALICE)[-1]
@@ -74,7 +74,7 @@ def test_a_transfer_reaches_who_is_in_the_call(kit, side, came_back):
 @pytest.mark.parametrize(
     ("uri", "place"), [(SOFTPHONE, OUTSIDE), ("sip:zoe@198.51.100.9:5070", "198.51.100.9:5070")]
 )
-def test_who_is_in_a_call_is_reached_there_and_nobody_else(kit, uri, place):
+def test_nat_address_is_used_only_for_contact_of_dialog_party(kit, uri, place):
     call = {"caller": "sip:bob@example.com", "source": BOB}
     answer = kit.answer(kit.request("INVITE", "sip:carol@example.com", **call)[-1], 200)[-1]
     kit.follow_up(answer, "ACK")
@@ -91,7 +91,7 @@ def test_who_is_in_a_call_is_reached_there_and_nobody_else(kit, uri, place):
         ("", "", "sip:dave@192.168.1.8:5060", "192.168.1.8:5060"),
     ],
 )
-def test_a_call_or_side_that_there_is_not_leads_nowhere(kit, call_id, tag, uri, place):
+def test_replaces_with_unknown_call_or_tag_does_not_reroute(kit, call_id, tag, uri, place):
     call = {"caller": "sip:bob@example.com", "source": BOB}
     answer = kit.answer(kit.request("INVITE", "sip:carol@example.com", **call)[-1], 200)[-1].message
     tags = f"to-tag={tag or answer.to_tag.decode()};from-tag={answer.from_tag.decode()}"
@@ -100,7 +100,7 @@ def test_a_call_or_side_that_there_is_not_leads_nowhere(kit, call_id, tag, uri, 
     assert str(sent) == f"{place} INVITE {uri}"
 
 
-def test_the_tag_of_a_caller_alone_leads_nowhere(kit):
+def test_replaces_with_only_callers_tag_does_not_reroute(kit):
     kit.register("sip:bob@example.com", f"sip:bob@{BOB}")
     hers = {"caller": "sip:carol@example.com", "headers": {"Contact": f"<{SOFTPHONE}>"}}
     invite = kit.request("INVITE", "sip:bob@example.com", source=OUTSIDE, **hers)[-1]
@@ -111,7 +111,7 @@ def test_the_tag_of_a_caller_alone_leads_nowhere(kit):
 
 
 @pytest.mark.parametrize(("registered", "called"), [("", ":5060"), (":5060", ""), (":7", ":7")])
-def test_a_contact_is_known_with_its_port_or_without(kit, registered, called):
+def test_contact_matches_with_or_without_default_port(kit, registered, called):
     for at, source in ((":5070", ALICE), (registered, OUTSIDE), (":5080", ALICE)):
         kit.register("sip:dave@example.com", f"sip:dave@192.168.1.9{at}", source=source)
     sent = kit.request("INVITE", f"sip:dave@192.168.1.9{called}", source=ALICE)[-1]
@@ -122,13 +122,15 @@ def test_a_contact_is_known_with_its_port_or_without(kit, registered, called):
     ("host", "method", "more", "place"),
     [
         ("192.168.1.9", "INVITE", {}, OUTSIDE),
-        ("192.168.1.9", "MESSAGE", {}, "192.168.1.9:5060"),  # which it does not take
+        ("192.168.1.9", "MESSAGE", {}, "192.168.1.9:5060"),  # the phone does not allow MESSAGE
         ("192.168.1.9", "INVITE", {"caller": "tel:+4930"}, "192.168.1.9:5060"),
         ("192.168.1.9", "INVITE", {"headers": {"Route": "<sip:192.0.2.1;lr>"}}, ALICE),
         ("198.51.100.9", "INVITE", {}, "198.51.100.9:5060"),
     ],
 )
-def test_only_a_private_address_stands_for_a_colleagues_phone(tmp_path, host, method, more, place):
+def test_only_private_contact_of_same_domain_user_maps_to_its_binding(
+    tmp_path, host, method, more, place
+):
     kit = with_policy(
         tmp_path, "request.save() if request.method == 'REGISTER' else request.relay()"
     )
@@ -146,8 +148,8 @@ def test_only_a_private_address_stands_for_a_colleagues_phone(tmp_path, host, me
         (b"sip:eve@10.0.0.7", CLOSED),
     ],
 )
-def test_a_phone_that_has_come_back_is_the_same_phone(kit, contact, reached):
-    """And not another one of its user."""
+def test_reconnected_phone_is_matched_by_its_contact(kit, contact, reached):
+    """Another phone of the same user must not be chosen."""
     for host in (7, 8):
         place = f"203.0.113.{host}:40001"
         kit.register("sip:bob@example.com", f"sip:bob@10.0.0.{host}", source=place)
@@ -156,7 +158,7 @@ def test_a_phone_that_has_come_back_is_the_same_phone(kit, contact, reached):
     assert reached_now(worker, b"sip:bob@example.com", contact, CLOSED) == reached
 
 
-def test_a_phone_is_reached_by_its_connection_until_that_ends(kit):
+def test_phone_is_reached_over_its_connection_until_it_closes(kit):
     kit.register("sip:bob@example.com", "sip:bob@10.0.0.7", source=OUTSIDE)
     worker, table, place = kit.world.worker, FlowTable.create(0, 7), address("198.51.100.1:1")
     table.begin()

@@ -1,4 +1,4 @@
-"""Policies and phones made by chance, from fixed seeds: whatever they do, a request ends well."""
+"""Fuzz test with random policies and phones (fixed seeds): every request ends cleanly."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ HEADERS = {
 
 
 def policy_by(draw: random.Random) -> str:
-    """The body of an `on_request`."""
+    """Generate a random body for `on_request`."""
     lines = ["if request.method == 'REGISTER': return request.save()", "outcome = None"]
     for _ in range(draw.randint(1, 6)):
         step, targets, limit = map(draw.choice, (STEPS, TARGETS, LIMITS))
@@ -67,7 +67,7 @@ def policy_by(draw: random.Random) -> str:
 
 
 class Play(Phones):
-    """One request for bob, who has desk phones, and perhaps one that sleeps."""
+    """One request to bob, who has desk phones and possibly a mobile that needs push."""
 
     def __init__(self, folder: Path, seed: int) -> None:
         self.draw = draw = random.Random(seed)
@@ -81,8 +81,8 @@ class Play(Phones):
         world.unreachable = {address(f"192.0.2.{draw.randrange(2, 20)}:5060")}
         self.due: list[tuple[float, float, Callable[[], list[Sent] | None]]] = []
         self.sent: list[Sent] = []
-        self.asked: dict[bytes, Sent] = {}  # by branch, as the next two
-        self.ringing: set[bytes] = set()  # and has neither been cancelled nor answered
+        self.asked: dict[bytes, Sent] = {}  # keyed by branch, like the next two
+        self.ringing: set[bytes] = set()  # neither cancelled nor answered yet
         self.ended: set[bytes] = set()
         self.connect_phones(folder)
         self.method = draw.choice(("INVITE", "INVITE", "MESSAGE"))
@@ -93,7 +93,7 @@ class Play(Phones):
             self.soon(partial(world.deliver, cancel_for(self.request), CALLER))
 
     def connect_phones(self, folder: Path) -> None:
-        """Most desk phones are there. The mobile one goes to sleep, and comes back."""
+        """Register most desk phones, and sometimes a mobile that disconnects and reconnects."""
         self.table = LocationTable.create(str(folder / "waking.table"), 100)
         self.open, self.slot = FlowTable.create(0, 7), 0
         self.open.begin()
@@ -108,18 +108,18 @@ class Play(Phones):
             self.soon(self.register)
 
     def soon(self, act: Callable[[], list[Sent] | None], most: float = 20) -> None:
-        """Let something happen within so many seconds, and mostly much sooner."""
+        """Schedule `act` within `most` seconds, usually much sooner."""
         at = self.world.now + most * self.draw.random() ** 3
         heapq.heappush(self.due, (at, self.draw.random(), act))
 
     def call(self) -> list[Sent]:
-        """The caller sends his request, or repeats it."""
+        """Send or retransmit the caller's request, unless it already has a final response."""
         return [] if self.finals() else self.kit.receive(self.request.data)
 
     def answer(self, asked: Sent, status: int, again: bool = False) -> list[Sent]:
-        """A phone says something, perhaps twice, while its transaction lasts.
+        """Send a response from a phone, possibly twice, while its client transaction exists.
 
-        Later it would pass without state, like an answer to a worker that has died.
+        A later response would be forwarded statelessly, as after a worker crash.
         """
         branch = asked.message.branch
         client = self.world.layer.client_of(branch, asked.message.method)
@@ -129,13 +129,13 @@ class Play(Phones):
             self.ended.add(branch)
             self.ringing.discard(branch)
         elif asked.message.method == "INVITE" and not again and asked.to.host != b"203.0.113.9":
-            self.ringing.add(branch)  # no CANCEL reaches the mobile one while it sleeps
+            self.ringing.add(branch)  # a CANCEL cannot reach the disconnected mobile
         if self.draw.random() < 0.2:
             self.soon(partial(self.answer, asked, status, again=True))
         return self.kit.answer(asked, status, headers=HEADERS.get(status))
 
     def hear(self, sent: list[Sent]) -> None:
-        """Phones make up their minds about what is new to them."""
+        """Schedule random responses to the new requests in `sent`."""
         self.sent += sent
         for one in sent:
             message, choice = one.message, self.draw.choice
@@ -152,14 +152,14 @@ class Play(Phones):
             self.soon(self.world.answer_dns, 3)
 
     def finals(self) -> list[int]:
-        """The final answers that the caller has got, without repetitions."""
+        """Return the final statuses that the caller has received, without retransmissions."""
         got = {one.data: one.message for one in self.sent if one.to == CALLER}.values()
         return [one.status for one in got if one.status >= 200 and one.cseq_method == self.method]
 
     def run(self) -> None:
-        """Until nobody has anything more to do; then see what has to hold whatever has happened."""
+        """Run until no events remain, then check the invariants."""
         world, timers = self.world, self.world.layer.timers
-        for _ in range(10_000):  # which no play needs whose timers come to an end
+        for _ in range(10_000):  # never reached if all timers terminate
             moments = (timers.next_deadline(), self.due[0][0] if self.due else None)
             if not any(moments):
                 break
@@ -168,22 +168,22 @@ class Play(Phones):
                 self.hear((heapq.heappop(self.due)[2]() or []) + world.collect())
         assert [each for each in world.log.events if each[0] == "error"] == []
         finals = self.finals()
-        if self.method == "INVITE":  # RFC 3261 §16.7 step 5: every 2xx goes up
+        if self.method == "INVITE":  # RFC 3261 §16.7 step 5: every 2xx is forwarded
             assert finals or "drop" in self.policy
             assert set(finals[1:]) <= {200}
-        else:  # RFC 4320 §4.2: none in the place of 408
+        else:  # RFC 4320 §4.2: no response instead of a 408
             assert len(finals) <= 1
         assert (self.ringing, self.waiting, world.left()) == (set(), 0, (0, 0, 0))
         assert ours_in_garbage() == []
 
 
-def test_whatever_policy_and_phones_do_a_request_ends_well(tmp_path: Path) -> None:
+def test_request_ends_cleanly_with_random_policy_and_phones(tmp_path: Path) -> None:
     gc.disable()
     try:
         for seed in SEEDS:
             (folder := tmp_path / str(seed)).mkdir()
             play = Play(folder, seed)
-            gc.collect()  # the play before
+            gc.collect()  # free the previous scenario
             try:
                 play.run()
             except Exception as error:

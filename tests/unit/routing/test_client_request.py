@@ -1,4 +1,4 @@
-"""What becomes of a request that we send ourselves: it is told once, and an INVITE cleared up."""
+"""Tests for locally generated requests: one result each, and cleanup of INVITEs."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def build(method: str, via: bytes, here: bytes) -> bytes:
 
 
 class Asking:
-    """A worker that asks bob something; `told` is what has been said of it."""
+    """A worker that sends a request to bob; `told` collects the reported statuses."""
 
     def __init__(self, folder: Path, method: str) -> None:
         self.world = World(folder)
@@ -69,7 +69,7 @@ class Asking:
         ("INVITE", [180], [0], ["INVITE", "CANCEL"]),  # it rings for ever
     ],
 )
-def test_what_an_answer_means(tmp_path, method, statuses, told, got):
+def test_result_and_follow_up_requests_per_response(tmp_path, method, statuses, told, got):
     asking = Asking(tmp_path, method)
     asking.send_to()
     for status in statuses:
@@ -79,7 +79,7 @@ def test_what_an_answer_means(tmp_path, method, statuses, told, got):
     assert asking.world.left() == (0, 0, 0)
 
 
-def test_an_invite_that_was_given_up_is_told_no_more(tmp_path):
+def test_abandoned_invite_reports_no_second_result(tmp_path):
     asking = Asking(tmp_path, "INVITE")
     asking.send_to()
     asking.reply(180)
@@ -88,7 +88,7 @@ def test_an_invite_that_was_given_up_is_told_no_more(tmp_path):
     assert (asking.told, asking.got) == ([0], ["INVITE", "CANCEL", "ACK"])
 
 
-def test_a_late_2xx_to_an_invite_that_was_given_up_gets_its_ack_each_time(tmp_path):
+def test_each_late_2xx_to_abandoned_invite_gets_ack(tmp_path):
     asking = Asking(tmp_path, "INVITE")
     asking.send_to()
     asking.reply(180)
@@ -109,7 +109,7 @@ def test_each_2xx_gets_its_ack(tmp_path):
     assert asking.told == [200]
 
 
-def test_the_listener_says_by_what_transport_it_goes(tmp_path):
+def test_listener_determines_transport(tmp_path):
     world = World(tmp_path, streams=("tcp:192.0.2.100:5060",))
     for socket, transport in ((b"", UDP), (b"192.0.2.100:5060;transport=tcp", TCP)):
         asked = ClientRequest(world.worker, "OPTIONS", b"x" + socket, build, print)
@@ -117,7 +117,7 @@ def test_the_listener_says_by_what_transport_it_goes(tmp_path):
         assert [one.to.transport for one in world.collect()] == [transport]
 
 
-def test_a_cancel_leaves_where_its_invite_did(tmp_path):
+def test_cancel_uses_listener_of_its_invite(tmp_path):
     world = World(tmp_path, listeners=("192.0.2.100:5060", "192.0.2.100:5070"))
     bob = Telephone("bob", address("192.0.2.2:5060"))
     ClientRequest(world.worker, "INVITE", b"x", build, print).send_to(
@@ -128,7 +128,7 @@ def test_a_cancel_leaves_where_its_invite_did(tmp_path):
     assert {(one.message.method, one.listener) for one in world.wait(33)} == {("CANCEL", 1)}
 
 
-def test_by_a_connection_a_probe_says_our_name_everywhere(tmp_path):
+def test_options_ping_over_tcp_uses_our_name_in_all_headers(tmp_path):
     world, uri = World(tmp_path, streams=("tcp:192.0.2.100:5060",)), b"sip:192.0.2.2;transport=tcp"
     asked = ClientRequest(world.worker, "OPTIONS", b"x", partial(options, uri, b"1@a"), print)
     asked.send_to(uri, b"", b"sbc.example.net:5060")
@@ -138,7 +138,7 @@ def test_by_a_connection_a_probe_says_our_name_everywhere(tmp_path):
     assert sent.header("From") == "<sip:probe@sbc.example.net:5060>;tag=1"
 
 
-def test_what_cannot_leave_is_told_at_once(tmp_path):
+def test_unsendable_request_reports_503_immediately(tmp_path):
     uris = b"tel:110", b"sip:", b"sip:nowhere.example", b"sip:192.0.2.2", b"sip:[2001:db8::2]"
     for number, uri in enumerate(uris):
         (folder := tmp_path / f"{number}").mkdir()
@@ -148,8 +148,8 @@ def test_what_cannot_leave_is_told_at_once(tmp_path):
         assert (asking.told, asking.got) == ([503], [])
 
 
-def test_who_ends_a_call_again_after_a_death_has_the_numbers_of_the_first_time():
-    """The same BYE is a retransmission; under another number it would be a second one."""
+def test_byes_planned_again_after_crash_keep_their_cseq():
+    """An identical BYE is a retransmission; with another CSeq it would be a second BYE."""
     leg = Leg(b"b", state=int(DialogState.CONFIRMED))
     record = DialogRecord(b"key", state=int(DialogState.CONFIRMED), callees=[leg])
     assert plan_byes(record, EndReason.MI_TERMINATION, 7)
@@ -160,7 +160,7 @@ def test_who_ends_a_call_again_after_a_death_has_the_numbers_of_the_first_time()
 
 
 @pytest.mark.parametrize("last", [BYE_TO_CALLEE, BYE_TO_CALLER])
-def test_byes_are_open_until_the_last_of_all_callees_is_over(last):
+def test_byes_stay_pending_until_last_callee_completes(last):
     legs = [Leg(b"a", flags=BYE_TO_CALLEE), Leg(b"b", flags=last)]
     record = DialogRecord(b"key", state=int(DialogState.DELETED), flags=BYES_OPEN, callees=legs)
     for tag, bit, flags in ((b"a", BYE_TO_CALLEE, BYES_OPEN), (b"b", last, 0)):
@@ -168,12 +168,12 @@ def test_byes_are_open_until_the_last_of_all_callees_is_over(last):
         assert record.flags == flags
 
 
-def test_whoever_has_been_told_is_let_go(tmp_path):
-    """He keeps his request, and workers run without a collector of cycles."""
+def test_callback_is_released_after_result(tmp_path):
+    """The callback's owner references the request, and workers run without a cycle collector."""
     asking = Asking(tmp_path, "OPTIONS")
 
     def hear(status: int) -> None:
-        """Nothing but the request knows of this."""
+        """A callback that only the request references."""
 
     asking.request.report, kept = hear, weakref.ref(hear)
     del hear

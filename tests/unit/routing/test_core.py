@@ -1,4 +1,4 @@
-"""What the core does when one of its collaborators fails, and with what is no SIP."""
+"""Tests for the proxy core: internal errors, non-SIP input and stateless handling."""
 
 from __future__ import annotations
 
@@ -26,11 +26,11 @@ def broken(*_: Any) -> None:
 
 
 def far_down(*_: Any, calls: int = 30) -> None:
-    """More of a trace than a line of the log holds."""
+    """Raise an exception whose traceback is longer than a log line."""
     (lambda: far_down(calls=calls - 1) if calls else broken())()
 
 
-def test_one_datagram_does_not_cost_a_worker_its_calls(tmp_path):
+def test_exception_in_one_datagram_does_not_crash_worker(tmp_path):
     here = world(tmp_path, *OURS)
     here.worker.resolve = far_down
     after = request("OPTIONS", uri="sip:example.com")
@@ -55,8 +55,8 @@ def test_one_datagram_does_not_cost_a_worker_its_calls(tmp_path):
     ("method", "did", "routes"), [("NOTIFY", "", 1), ("INFO", "", 0), ("NOTIFY", "7.1", 0)]
 )
 @pytest.mark.parametrize("more", ["", ", <sip:192.0.2.9;lr>"])
-def test_a_notify_keeps_us_in_the_path(tmp_path, method, did, routes, more):
-    """Its receiver may not have heard of the subscription before (RFC 6665 §4.3), but of a call."""
+def test_notify_outside_call_is_record_routed(tmp_path, method, did, routes, more):
+    """A NOTIFY may create the subscriber's dialog (RFC 6665 §4.3), unless it is part of a call."""
     here = world(tmp_path)
     message = request(method)
     names = message.call_id, message.from_tag, did.encode()
@@ -66,7 +66,7 @@ def test_a_notify_keeps_us_in_the_path(tmp_path, method, did, routes, more):
     assert len(sent[-1].message.values(RECORD_ROUTE)) == routes
 
 
-def test_stun_is_answered_where_sip_is_spoken(tmp_path):
+def test_stun_binding_request_is_handled_on_sip_port(tmp_path):
     here = world(tmp_path, *OURS)
     ask = b"\x00\x01\x00\x00\x21\x12\xa4\x42" + b"transaction!"
     here.core.receive(ask, CALLER, 1)
@@ -104,9 +104,10 @@ UNREAD = {"core:bad_msg_hdr", "sipherd:dropped_malformed"}
         ),
     ],
 )
-def test_what_is_no_message_is_refused_or_dropped_and_counted(tmp_path, data, answer, counted):
+def test_non_sip_input_is_rejected_or_dropped_and_counted(tmp_path, data, answer, counted):
     here = world(tmp_path, *OURS)
-    sent = here.deliver(data, address("192.0.2.1:40001"), 1)  # which listens where its Via says
+    # the sender listens on the port in its Via
+    sent = here.deliver(data, address("192.0.2.1:40001"), 1)
     told = [(one.to, one.listener, one.data[: len(answer)]) for one in sent]
     assert told == [(CALLER, 1, answer)] * bool(answer)
     assert {name: n for name in BY_NAME if (n := here.count(name))} == dict.fromkeys(counted, 1)
@@ -115,7 +116,7 @@ def test_what_is_no_message_is_refused_or_dropped_and_counted(tmp_path, data, an
     assert said == [malformed] * ("core:bad_msg_hdr" in counted)
 
 
-def test_a_register_whose_record_is_locked_is_left_to_its_repetition(tmp_path):
+def test_register_with_locked_aor_is_dropped_until_retransmitted(tmp_path):
     here, phone = world(tmp_path), Telephone("alice", CALLER)
     table = here.location
     text = phone.register()
@@ -126,8 +127,8 @@ def test_a_register_whose_record_is_locked_is_left_to_its_repetition(tmp_path):
     assert here.count("sipherd:internal_errors") == 0
 
 
-def test_phones_share_the_breadth_of_an_ack_that_nobody_knows(tmp_path):
-    """Registered at each other they would make many of one (RFC 5393 §5.3)."""
+def test_stateless_ack_splits_max_breadth_between_contacts(tmp_path):
+    """Contacts that point at each other would otherwise amplify the ACK (RFC 5393 §5.3)."""
     here = world(tmp_path)
     for host in ("192.0.2.7", "192.0.2.8"):
         registered(here, f"sip:bob@{host}:5060")
@@ -140,7 +141,7 @@ def test_phones_share_the_breadth_of_an_ack_that_nobody_knows(tmp_path):
 
 
 @pytest.mark.parametrize(("host", "heard"), [("203.0.113.9", "CANCEL"), ("203.0.113.8", "481")])
-def test_who_hangs_up_after_a_death_is_where_he_has_registered(tmp_path, host, heard):
+def test_stateless_cancel_is_forwarded_only_from_registered_address(tmp_path, host, heard):
     here, at = world(tmp_path), address("203.0.113.9:40001")
     here.deliver(Telephone("alice", at).register(contact="<sip:alice@10.0.0.7:5060>"), at)
     cancel = request("CANCEL", uri="sip:eve@198.51.100.9").data
@@ -149,7 +150,7 @@ def test_who_hangs_up_after_a_death_is_where_he_has_registered(tmp_path, host, h
 
 
 @pytest.mark.parametrize("method", ["ACK", "CANCEL"])
-def test_after_a_death_nobody_is_shown_whom_the_policy_may_have_hidden(tmp_path, method):
+def test_stateless_ack_and_cancel_are_anonymised_if_policy_changes_from(tmp_path, method):
     here = world(tmp_path)
     registered(here, "sip:bob@192.0.2.2:5060")
     here.core.renames = True
@@ -157,14 +158,14 @@ def test_after_a_death_nobody_is_shown_whom_the_policy_may_have_hidden(tmp_path,
     assert sent.header("From") == '"Anonymous" <sip:anonymous@anonymous.invalid>;tag=a'
 
 
-def test_a_cancel_that_cannot_be_read_to_its_end_is_refused(tmp_path):
+def test_cancel_with_malformed_header_gets_400(tmp_path):
     here = world(tmp_path)
     registered(here, "sip:bob@192.0.2.2:5060")
     cancel = request("CANCEL", uri="sip:bob@example.com", headers="Max-Breadth: many")
     assert [one.message.status for one in here.deliver(cancel.data, CALLER)] == [400]
 
 
-def test_an_answer_after_a_death_goes_back_by_the_connection_of_its_request(tmp_path):
+def test_response_after_crash_returns_over_connection_of_request(tmp_path):
     here = World(tmp_path, streams=("tcp:192.0.2.100:5060",))
     caller = address_by(CALLER, TCP, 7)
     *_, invite = here.deliver(request().data, caller, STREAM_LISTENERS)
@@ -173,7 +174,7 @@ def test_an_answer_after_a_death_goes_back_by_the_connection_of_its_request(tmp_
     assert (answer.to, answer.listener, answer.line) == (caller, STREAM_LISTENERS, "200 OK")
 
 
-def test_of_what_comes_at_once_answers_go_first_and_nothing_is_lost(tmp_path):
+def test_batch_handles_responses_first_and_loses_nothing(tmp_path):
     here = world(tmp_path)
     registered(here, "sip:bob@192.0.2.2:5060")
     here.deliver(request("INVITE", uri="sip:bob@example.com").data, CALLER)
@@ -184,14 +185,14 @@ def test_of_what_comes_at_once_answers_go_first_and_nothing_is_lost(tmp_path):
     options = request("OPTIONS", uri="sip:example.com").data
     broken = options.replace(b"CSeq: 1", b"CSeq: one")
     came = [(CALLER, options), (CALLER, broken), (address("192.0.2.2:5060"), b"\r\n".join(head))]
-    came += [(CALLER, options)] * 40  # more than are read together
+    came += [(CALLER, options)] * 40  # more than are parsed at once
     here.core.receive_batch([(0, source.sockaddr, 0, data) for source, data in came])
     answers = [b"180", b"200", b"400", *[b"200"] * 40]
     assert [one.data[8:11] for one in here.collect()] == answers
 
 
-def test_all_that_a_call_counts(tmp_path):
-    """The caller has tried somebody who is not there, and repeats his INVITE."""
+def test_counters_of_a_complete_call(tmp_path):
+    """The caller first dials an unknown user, and later retransmits an INVITE."""
     kit = PolicyKit(ROOT / "conf" / "routing.py", profiles=[])
     kit.register("sip:bob@example.com", "sip:bob@192.0.2.2:5060")
     kit.request("INVITE", "sip:nobody@example.com")
@@ -223,18 +224,18 @@ def test_all_that_a_call_counts(tmp_path):
 
 
 @pytest.mark.parametrize("status", [200, 404])
-def test_only_a_yes_to_options_says_what_we_can_do(tmp_path, status):
+def test_only_200_to_options_includes_allow(tmp_path, status):
     (answer,) = with_policy(tmp_path, f"request.reply({status})").request("OPTIONS", "sip:a.test")
     assert (answer.header("Allow") is not None) == (status == 200)
 
 
-def test_a_second_of_the_clock_is_over_when_it_is_over(tmp_path):
+def test_wall_clock_seconds_are_rounded_down(tmp_path):
     worker = world(tmp_path).worker
     worker.set_time(1.0, 7_999)
     assert (worker.wall, worker.wall_ms) == (7, 7_999)
 
 
-def test_a_message_of_another_process_reaches_its_handler_whole(tmp_path):
+def test_internal_message_reaches_its_handler_intact(tmp_path):
     here, heard = world(tmp_path), []
     here.worker.internal_messages[7] = heard.append
     came = b"\7" + b"x" * 60_000, b"\x08of a later version", b""

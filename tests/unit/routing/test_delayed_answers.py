@@ -1,4 +1,4 @@
-"""Answers that wait for the database: sent in order, bounded in number and in time."""
+"""Tests for responses that wait for a database write: order, queue limit and timeout."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ AOR = b"alice@example.com"
 
 @dataclass
 class Ring:
-    """How far the database is, and how far everything is."""
+    """A fake change ring: the position persisted to the database, and the head position."""
 
     durable: int = 0
     head: int = 0
@@ -33,7 +33,7 @@ class Ring:
 
 @dataclass
 class Request:
-    """What is answered, and how."""
+    """A fake request that records the responses sent to it."""
 
     waiting: bool = False
     answers: list[tuple[int, bytes]] = field(default_factory=list)
@@ -67,7 +67,7 @@ def delayed_answers(ring: Ring, limit: int = 100) -> tuple[DelayedAnswers, Count
 
 @dataclass
 class Saved:
-    """What a REGISTER came to."""
+    """The result of saving a REGISTER."""
 
     changed: bool
     status: int = 200
@@ -83,7 +83,7 @@ def hold(
     return place.hold(request, Saved(changed), Table(position), now), request  # type: ignore[arg-type]
 
 
-def test_what_the_database_has_does_not_wait():
+def test_already_persisted_change_is_not_delayed():
     place, counters = delayed_answers(Ring(durable=10))
     held, request = hold(place, 10)
     assert not held
@@ -91,7 +91,7 @@ def test_what_the_database_has_does_not_wait():
     assert counters == {}
 
 
-def test_answers_leave_in_order_as_far_as_the_database_is():
+def test_responses_are_released_in_order_as_writes_persist():
     ring = Ring()
     place, counters = delayed_answers(ring)
     requests = [hold(place, position)[1] for position in (1, 2, 3)]
@@ -109,26 +109,26 @@ def test_answers_leave_in_order_as_far_as_the_database_is():
     assert counters == {STORAGE_PARKED: 3}
 
 
-def test_a_repetition_waits_for_what_it_repeats():
+def test_retransmission_waits_for_original_write():
     place, _ = delayed_answers(Ring(durable=4, head=5))
     held, _ = hold(place, 4, changed=False)
     assert held
 
 
-def test_more_than_the_limit_get_503_at_once():
+def test_requests_over_queue_limit_get_503_immediately():
     place, counters = delayed_answers(Ring(), limit=2)
     requests = [hold(place, 1)[1] for _ in range(3)]
     assert [request.answers for request in requests] == [[], [], [(503, RETRY)]]
     assert counters == {STORAGE_PARKED: 2, STORAGE_PARKED_REFUSED: 1}
 
 
-def test_who_waits_too_long_gets_503():
+def test_request_waiting_too_long_gets_503():
     ring = Ring()
     place, counters = delayed_answers(ring)
     requests = [hold(place, position, now)[1] for position, now in ((1, 0.0), (2, 1.0), (3, 2.0))]
     place.expire(2.9)
     assert not any(request.answers for request in requests)
-    ring.durable = 1  # nobody has told us, but the first must not be refused for that
+    ring.durable = 1  # no notification yet, but the first request must still succeed
     place.expire(4.0)
     assert [request.answers for request in requests] == [
         [(200, b"Contact: x\r\n")],
@@ -144,7 +144,7 @@ def test_who_waits_too_long_gets_503():
     assert counters[STORAGE_PARKED_LATE] == 4
 
 
-def test_whose_row_is_refused_gets_500_and_nobody_else():
+def test_only_request_with_rejected_row_gets_500():
     ring = Ring()
     place, counters = delayed_answers(ring)
     requests = []
@@ -153,7 +153,7 @@ def test_whose_row_is_refused_gets_500_and_nobody_else():
         requests.append(hold(place, position)[1])
         if position == 2:
             RefusalLog(place.refusals.page).add([1, mark_of(AOR, version)], 3)
-    # The process that takes its place refuses another user, whose change has the same version.
+    # The replacement storage process rejects another user's change with the same version.
     RefusalLog(place.refusals.page).add([mark_of(b"bob@example.com", version)], 3)
     ring.durable = 3
     place.release()
@@ -165,8 +165,8 @@ def test_whose_row_is_refused_gets_500_and_nobody_else():
     assert counters == {STORAGE_PARKED: 3}
 
 
-def test_a_refusal_that_comes_while_a_worker_looks_is_no_success():
-    """Storage says who was refused, and then how far it is."""
+def test_rejection_published_during_release_gets_500():
+    """Storage publishes rejections first and its position second."""
     ring = Ring()
     place, _ = delayed_answers(ring)
     log, version = RefusalLog(place.refusals.page), place.clock.tick(1)
@@ -176,8 +176,8 @@ def test_a_refusal_that_comes_while_a_worker_looks_is_no_success():
     assert request.answers == [(500, b"")]
 
 
-def test_a_refused_row_is_known_before_its_answer_has_to_wait():
-    """The database may be faster than the worker, and a phone may repeat itself."""
+def test_row_rejected_before_response_is_queued_gets_500():
+    """The database may be faster than the worker, and a phone may retransmit."""
     place, _ = delayed_answers(Ring(durable=9, head=9))
     binding = Binding(b"sip:alice@192.0.2.7", b"call")
     binding.version = place.clock.tick(1)
@@ -193,15 +193,15 @@ def test_a_refused_row_is_known_before_its_answer_has_to_wait():
         assert not place.hold(other, Saved(False), each, 0.0)  # type: ignore[arg-type]
 
 
-def test_where_too_many_are_refused_all_come_again():
+def test_rejection_log_overflow_yields_503_for_all_affected():
     ring = Ring()
     place, _ = delayed_answers(ring)
     log = RefusalLog(place.refusals.page)
     early, late = (hold(place, position)[1] for position in (5, 6))
     log.add(range(REMEMBERED + 1), 5)
-    again = RefusalLog(place.refusals.page)  # by a process that takes its place
+    again = RefusalLog(place.refusals.page)  # opened by a replacement process
     place.release()
-    again.add(range(10_000, 10_000 + REMEMBERED), 6)  # so many are known one by one
+    again.add(range(10_000, 10_000 + REMEMBERED), 6)  # this many are tracked individually
     ring.durable = 6
     place.release()
     assert [early.answers, late.answers] == [[(503, RETRY)], [(200, b"Contact: x\r\n")]]

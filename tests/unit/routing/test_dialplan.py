@@ -1,4 +1,4 @@
-"""Numbers by rules, as OpenSIPS' dp_translate makes them."""
+"""Tests for dialplan number translation, compatible with OpenSIPS' `dp_translate`."""
 
 from __future__ import annotations
 
@@ -57,12 +57,12 @@ def dialplan(*rules: dict[str, str]) -> Dialplan:
         ({"match_exp": "1"}, "1" * (TRANSLATED_BYTES + 1), None),
     ],
 )
-def test_what_a_rule_makes_of_a_number(rule, number, made):
+def test_rule_translates_number(rule, number, made):
     found = dialplan(rule | {"attrs": "pstn"}).translate(number, 1)
     assert found == (None if made is None else (made.encode(), b"pstn"))
 
 
-def test_the_lowest_priority_holds_then_the_first_row():
+def test_lowest_priority_value_wins_then_first_row():
     def made(*rules: tuple[str, str, str]) -> bytes:
         rows = [
             {"match_exp": "^1$" if op == "1" else "1", "match_op": op, "pr": pr, "attrs": name}
@@ -92,7 +92,7 @@ def test_the_lowest_priority_holds_then_the_first_row():
         ({"match_exp": "1", "pr": "high"}, "pr 'high' is no number"),
     ],
 )
-def test_rules_that_cannot_be_used(rule, told):
+def test_invalid_rule_is_reported_and_skipped(rule, told):
     rules = dialplan(rule, {"match_exp": "2"})
     assert rules.bad_rows == 1
     assert told in rules.mistakes[0]
@@ -108,7 +108,7 @@ def test_rules_that_cannot_be_used(rule, told):
         *[("space", string.whitespace), ("blank", " \t")],
     ],
 )
-def test_classes_are_those_of_posix(name, members):
+def test_posix_character_classes(name, members):
     def matched(name: str) -> set[str]:
         rules = dialplan({"match_exp": f"[[:{name}:]]"})
         return {each for each in string.printable if rules.translate(each, 1)}
@@ -118,27 +118,27 @@ def test_classes_are_those_of_posix(name, members):
         assert matched(f"^{name}") == {*string.printable} - {*members}
 
 
-def test_a_rule_holds_though_its_attrs_are_no_utf_8():
+def test_rule_with_non_utf8_attrs_is_accepted():
     rules = Dialplan()
     rules.replace([[b"1", *[None] * (len(COLUMNS) - 2), b"K\xf6ln"]])
     assert rules.translate("", 1) == (b"", "K\ufffdln".encode())
 
 
-def test_many_rules_are_read_in_steps_and_the_old_ones_hold_meanwhile():
+def test_old_rules_stay_in_effect_during_incremental_load():
     rules = dialplan({"match_exp": "1"})
     steps = rules.replacing([[None] * len(COLUMNS)] * (2 * ROWS_AT_ONCE + 1))
     assert [rules.translate("1", 1) for _ in steps] == [(b"1", b"")] * 2
     assert rules.translate("1", 1) is None
 
 
-def test_of_many_bad_rows_some_are_told():
+def test_number_of_reported_bad_rows_is_limited():
     found = Dialplan()
     assert (found.bad_rows, found.mistakes, found.translate("1", 1)) == (0, [], None)
     found = dialplan(*[{"match_exp": "("}] * (TOLD + 1))
     assert (found.bad_rows, len(found.mistakes)) == (TOLD + 1, TOLD)
 
 
-def test_a_policy_translates(tmp_path):
+def test_translate_in_policy(tmp_path):
     (tmp_path / "policy.py").write_text(
         "async def on_request(request):\n    found = request.translate(request.uri.user, 7)\n"
         "    request.reply(200, b'%b %b' % found if found else 'none')\n"

@@ -1,4 +1,4 @@
-"""Calls for help get through where others are turned away."""
+"""Tests that emergency calls are recognised and bypass overload control and limits."""
 
 import pytest
 
@@ -37,7 +37,7 @@ MARK = "Resource-Priority: dsn.flash, esnet.1"
         ("sip:bob@example.com", "Resource-Priority: 112.1, urn:service:sos.1", False),
     ],
 )
-def test_what_is_an_emergency_call(uri, headers, for_help):
+def test_emergency_call_detection(uri, headers, for_help):
     names = EmergencyNames(EMERGENCY)
     data = Telephone("alice", ALICE).request("INVITE", uri, headers=headers)
     assert (names.has(parse(data)), names.are_in(data)) == (for_help, for_help)
@@ -53,20 +53,20 @@ def test_what_is_an_emergency_call(uri, headers, for_help):
         ("tel:112", "To: <sip:bob@x>"),
     ],
 )
-def test_whoever_was_called_at_first_or_is_called_now(uri, to):
-    """By now it may go to the address of somebody who helps."""
+def test_emergency_is_detected_in_request_uri_or_to(uri, to):
+    """The Request-URI may already have been rewritten to the emergency centre's address."""
     data = Telephone("alice", ALICE).request("INVITE", uri, to="<sip:a@b>")
     data = data.replace(b"To: <sip:a@b>", to.encode())
     names = EmergencyNames(EMERGENCY)
     assert (names.has(parse(data)), names.are_in(data)) == (True, True)
 
 
-def test_of_a_flood_only_the_beginnings_are_read():
+def test_raw_emergency_check_scans_only_start_of_message():
     found = [b"x" * size + b"\nTo: tel:112;" for size in (LOOKED_AT - 13, LOOKED_AT)]
     assert [*map(EmergencyNames(EMERGENCY).are_in, found)] == [True, False]
 
 
-def test_what_gateways_are_told_of_a_service():
+def test_service_urn_maps_to_emergency_number_for_gateways():
     names = EmergencyNames(EMERGENCY)
     assert names.dialled(parse_uri(b"urn:service:sos")) == b"112"
     assert names.dialled(parse_uri(b"sip:911@example.com")) == b"911"
@@ -76,12 +76,12 @@ def test_what_gateways_are_told_of_a_service():
     assert EmergencyNames([b"urn:service:sos"]).dialled(service) == service.user
 
 
-def test_names_may_be_written_in_capitals():
+def test_emergency_names_are_case_insensitive():
     data = Telephone("alice", ALICE).request("INVITE", "urn:service:sos")
     assert EmergencyNames([b"URN:Service:SOS"]).has(parse(data))
 
 
-def test_no_priority_helps_where_no_namespace_is_named():
+def test_resource_priority_is_ignored_without_configured_namespace():
     headers = "Resource-Priority: dsn.flash"
     data = Telephone("alice", ALICE).request("INVITE", "sip:bob@example.com", headers=headers)
     names = EmergencyNames([b"112"])
@@ -90,7 +90,7 @@ def test_no_priority_helps_where_no_namespace_is_named():
 
 @pytest.mark.parametrize("desk", ["112", "911"])
 @pytest.mark.parametrize("uri", ["sip:112@example.com", "urn:service:sos"])
-def test_an_overloaded_server_takes_it(tmp_path, uri, desk):
+def test_overloaded_server_accepts_emergency_call(tmp_path, uri, desk):
     world = World(tmp_path)
     help_desk = Telephone(desk, address("192.0.2.9:5060"))
     world.deliver(help_desk.register(), help_desk.at)
@@ -115,7 +115,7 @@ async def on_request(request):
 """
 
 
-def test_limits_of_a_policy_let_it_pass(tmp_path):
+def test_emergency_call_bypasses_policy_limits(tmp_path):
     script = tmp_path / "limits.py"
     script.write_text(POLICY)
     kit = PolicyKit(script, profiles=["trunk"])
@@ -138,21 +138,21 @@ def test_emergency_headers_lift_limits_only_for_a_gateway(tmp_path, marking, sou
     assert sent[-1].line.split()[0] == line
 
 
-def test_no_gateway_changes_an_emergency_number_however_it_is_written():
+def test_emergency_number_is_recognised_in_any_notation():
     names = EmergencyNames([b"112", b"urn:service:sos"])
     written = (b"112", b"+112", b"112;phone-context=+49", b"1120", b"sos")
     assert [names.is_number(user) for user in written] == [True, True, True, False, False]
 
 
 @pytest.mark.parametrize("called", ["sip:112@example.com", "urn:service:sos"])
-def test_the_route_of_the_number_is_that_of_the_service(tmp_path, called):
+def test_service_urn_is_routed_like_emergency_number(tmp_path, called):
     gateways = {"carriers": {"members": {"north": {"uri": "sip:192.0.2.50"}}}}
     body = "await request.relay_to(request.routes())"
     kit = with_policy(tmp_path, body, gateways=gateways, routes={"112": ["north"]})
     assert str(kit.request("INVITE", called)[-1]) == "192.0.2.50:5060 INVITE sip:112@192.0.2.50"
 
 
-def test_no_other_service_is_dialled_as_an_emergency():
+def test_other_service_urns_are_not_dialled_as_emergency():
     names = EmergencyNames([b"112", b"urn:service:rescue"])
     services = (b"SOS.fire", b"rescue", b"counseling", b"sosial", b"sos-test")
     dialled = [names.dialled(parse_uri(b"urn:service:" + each)) == b"112" for each in services]

@@ -1,4 +1,4 @@
-"""Who may take a caller from the place where he waits."""
+"""Tests for authorizing the retrieval of a parked call."""
 
 from __future__ import annotations
 
@@ -29,7 +29,9 @@ async def on_request(request):
         ("sip:carol@example.com", "secret", 200),
     ],
 )
-def test_colleagues_alone_and_with_their_password(tmp_path, who, password, status) -> None:
+def test_only_authenticated_user_of_same_domain_may_retrieve(
+    tmp_path, who, password, status
+) -> None:
     (tmp_path / "routing.py").write_text(POLICY)
     kit = PolicyKit(
         Path(tmp_path / "routing.py"),
@@ -47,7 +49,7 @@ def test_colleagues_alone_and_with_their_password(tmp_path, who, password, statu
     assert calls == (2 if status == 200 else 1), "who is refused gets nobody later either"
 
 
-def test_a_user_of_ours_may_play_to_the_one_who_waits(tmp_path: Path) -> None:
+def test_local_user_may_be_music_source_for_parked_call(tmp_path: Path) -> None:
     policy = POLICY.replace('park("701")', 'park("701", music="sip:moh@example.com")')
     (tmp_path / "routing.py").write_text(policy)
     kit = PolicyKit(tmp_path / "routing.py", profiles=[])

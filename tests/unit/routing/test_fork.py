@@ -1,4 +1,4 @@
-"""A fork under any order of events ends once, answers once, and leaves nothing (RFC 3261 §16.7)."""
+"""Tests for forking (RFC 3261 §16.7): one final response and no leaks in any event order."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ def play_steps(flow: Flow, steps: list[tuple[str, int]], method: str) -> None:
         if who == "wait":
             flow.wait(str(what))
         elif who == "again":
-            if flow.world.layer.servers:  # or it would be a new request
+            if flow.world.layer.servers:  # otherwise it would be a new request
                 flow.again("alice", method)
         elif who == "cancel":
             if method == "INVITE":
@@ -65,7 +65,10 @@ def play_steps(flow: Flow, steps: list[tuple[str, int]], method: str) -> None:
 
 
 def is_called(flow: Flow, who: str, method: str) -> bool:
-    """Whether a branch to a telephone is alive: later answers are forwarded without state (R4)."""
+    """Return True if a branch to phone `who` still has a client transaction.
+
+    Later responses are forwarded statelessly (R4).
+    """
     requests = [one for one in flow.phones[who].received if one.is_request]
     return any(flow.world.layer.client_of(one.branch, method) for one in requests)
 
@@ -78,7 +81,7 @@ def is_called(flow: Flow, who: str, method: str) -> bool:
     queue=st.sampled_from([("1.0", "1.0", "1.0"), ("0.9", "0.5", "0.1"), ("0.9", "0.9", "0.1")]),
     method=st.sampled_from(["INVITE", "INVITE", "MESSAGE"]),
 )
-def test_whatever_happens_the_caller_gets_one_answer(tmp_path_factory, steps, queue, method):
+def test_caller_gets_one_final_response_in_any_event_order(tmp_path_factory, steps, queue, method):
     flow = ringing(tmp_path_factory.mktemp("fork"), queue, method)
     play_steps(flow, steps, method)
     flow.wait("1000")
@@ -117,7 +120,7 @@ def test_the_best_response_follows_the_order_of_classes(statuses):
 
 
 @pytest.mark.parametrize("policy", ["", "policy=excuse"])
-def test_the_messages_of_failures_are_not_kept_for_timer_c(tmp_path, policy):
+def test_failure_responses_are_freed_before_timer_c(tmp_path, policy):
     flow = ringing(tmp_path, ("1.0", "1.0", "1.0"), policy=policy)
     servers = flow.world.layer.servers.of("INVITE")
     request = servers[0].user
@@ -130,7 +133,7 @@ def test_the_messages_of_failures_are_not_kept_for_timer_c(tmp_path, policy):
     assert [branch.context for branch in context.branches] == [None] * 3
 
 
-def test_nor_any_message_once_somebody_has_answered(tmp_path):
+def test_messages_are_freed_once_a_branch_answers(tmp_path):
     flow = ringing(tmp_path, ("1.0", "1.0", "1.0"))
     request = flow.world.layer.servers.of("INVITE")[0].user
     context = request.context
@@ -140,12 +143,12 @@ def test_nor_any_message_once_somebody_has_answered(tmp_path):
     assert kept == [(202, None), (487, None), (0, None)]
 
 
-def test_news_reach_a_second_phone_at_once_whatever_its_q(tmp_path):
+def test_notify_forks_in_parallel_regardless_of_q(tmp_path):
     flow = ringing(tmp_path, ("1.0", "0.5", "0.5"), "NOTIFY")
     assert [len(flow.phones[name].received) for name in PHONES] == [1, 1, 1]
 
 
-def test_a_phone_has_rung_since_its_first_180(tmp_path):
+def test_ringing_time_starts_at_first_180(tmp_path):
     flow = ringing(tmp_path, ("1.0", "1.0", "1.0"))
     branch = flow.world.layer.servers.of("INVITE")[0].user.context.branches[0]
     for pause, status in (("0", "179"), ("1", "180"), ("3", "180")):
@@ -154,7 +157,7 @@ def test_a_phone_has_rung_since_its_first_180(tmp_path):
     assert branch.rang_at == flow.world.now - 3
 
 
-def test_many_unusable_targets_are_one_failure(tmp_path):
+def test_many_unusable_targets_yield_one_failure_response(tmp_path):
     flow = Flow(tmp_path)
     flow.registered("alice", "192.0.2.1:5060")
     for number in range(9):
@@ -190,7 +193,7 @@ def test_many_unusable_targets_are_one_failure(tmp_path):
         *([[later, first], first] for first, later in pairwise((401, 407, 415, 420, 484, 400))),
     ],
 )
-def test_best(statuses, chosen):
+def test_best_response_selection(statuses, chosen):
     assert statuses[best(statuses)] == chosen
 
 
@@ -203,7 +206,7 @@ def test_best(statuses, chosen):
         (b"192.0.2.2", b"192.0.2.3:6000", False),
     ],
 )
-def test_a_phone_that_names_another_port_of_its_host_is_where_it_was_called(called, named, is_told):
+def test_contact_with_other_port_is_still_reached_at_called_address(called, named, is_told):
     contact = b"Contact: <sip:bob@%b>\r\n" % named
     answer = parse(response(request(), 200, b"OK", b"b", contact))
     found = still_at(answer, target_for(b"sip:bob@" + called), address("192.0.2.2:5060"))
@@ -211,11 +214,12 @@ def test_a_phone_that_names_another_port_of_its_host_is_where_it_was_called(call
 
 
 @pytest.mark.parametrize(("host", "reached"), [(9, b"203.0.113.8:40001"), (7, b"")])
-def test_a_phone_that_names_the_host_that_it_has_registered_is_where_that_is(host, reached):
-    """Its NAT has public addresses on both sides."""
+def test_contact_with_registered_host_is_reached_at_nat_address(host, reached):
+    """The phone's NAT has public addresses on both sides."""
     seen = address("203.0.113.8:40001")
     way = Gateway(GatewayEntry("nat", "sip:203.0.113.8:40001"), 0, keeps_uri=True)
-    target = way.target(b"sip:bob@198.51.100.9", b"bob")  # one that is reached elsewhere
+    # a target reached at another address than its URI
+    target = way.target(b"sip:bob@198.51.100.9", b"bob")
     contact = b"Contact: <sip:bob@198.51.100.%d:6000>\r\n" % host
     assert where_is(parse(response(request(), 200, b"OK", b"b", contact)), target, seen) == reached
 
@@ -225,10 +229,11 @@ def test_a_phone_that_names_the_host_that_it_has_registered_is_where_that_is(hos
     [
         ("sip:bob@10.0.0.7:5060", "203.0.113.8:40001", "", True),
         ("sip:bob@10.0.0.7:5060", "203.0.113.8:40001", "<sip:203.0.113.8:40001;lr>", False),
-        ("sip:bob@198.51.100.9:5060", "", "", False),  # it only answers from elsewhere
+        # only the response comes from another address
+        ("sip:bob@198.51.100.9:5060", "", "", False),
     ],
 )
-def test_a_phone_is_where_it_answers_from_if_it_is_behind_a_nat_and_next_to_us(
+def test_directly_connected_phone_behind_nat_is_reached_at_source(
     tmp_path, contact, source, path, is_elsewhere
 ):
     seen, target = address("203.0.113.8:40001"), registered(world(tmp_path), contact, source, path)
@@ -236,20 +241,20 @@ def test_a_phone_is_where_it_answers_from_if_it_is_behind_a_nat_and_next_to_us(
     assert where_is(answer, target, seen) == seen.reach * is_elsewhere
 
 
-def test_a_phone_that_knows_its_host_but_not_its_port_is_where_it_was_reached():
+def test_contact_with_public_ip_but_wrong_port_is_reached_at_source():
     seen, contact = address("203.0.113.8:40001"), b"sip:bob@203.0.113.8:5060"
     answer = parse(response(request(), 200, b"OK", b"b", b"Contact: <%b>\r\n" % contact))
     assert where_is(answer, target_reached(contact, seen.reach, b""), seen) == seen.reach
 
 
-def test_all_challenges_of_others_go_with_a_challenge_alone():
+def test_challenges_are_merged_only_into_401_or_407():
     lines = b"WWW-Authenticate: a\r\nWWW-Authenticate: b\r\nProxy-Authenticate: c\r\n"
     moved, one, other = (parse(response(request(), n, b"No", b"b", lines)) for n in (302, 401, 407))
     assert merged_challenges(one, [moved, one, other]) == lines
     assert merged_challenges(moved, [moved, one, other]) == b""
 
 
-# -- what a policy has a part in ------------------------------------------------------------------
+# -- Forking controlled by a policy ---------------------------------------------------------------
 
 SEEN = """
 def on_reply(request, reply):
@@ -273,7 +278,7 @@ def kit_of(folder: Path, policy: str, more: str = "") -> PolicyKit:
         ("request.hide(); request.relay(request.lookup())", SEEN, "407"),
     ],
 )
-def test_two_servers_ask_for_passwords_and_the_caller_hears_of_both(tmp_path, policy, more, seen):
+def test_challenges_of_two_branches_are_merged_for_caller(tmp_path, policy, more, seen):
     kit = kit_of(tmp_path, policy, more)
     kit.register("sip:bob@example.com", "sip:bob@192.0.2.4:5060")
     trying, *invites = kit.request("INVITE", "sip:bob@example.com")
@@ -288,8 +293,8 @@ def test_two_servers_ask_for_passwords_and_the_caller_hears_of_both(tmp_path, po
     assert (b"sip:inner" in answer.data) == ("hide" not in policy)
 
 
-def test_an_answer_counts_that_crosses_a_refusal_of_the_policy(tmp_path):
-    """RFC 3261 §16.7 step 5: somebody has taken the call, and its caller has to hear of it."""
+def test_2xx_crossing_policy_rejection_is_forwarded(tmp_path):
+    """A callee has answered, so the caller must get the 2xx (RFC 3261 §16.7 step 5)."""
     kit = kit_of(tmp_path, "request.relay(request.lookup()[:1]); request.reply(480)")
     _, invite, refusal = kit.request("INVITE", "sip:bob@example.com", listener=1)
     assert refusal.message.status == 480
@@ -297,7 +302,7 @@ def test_an_answer_counts_that_crosses_a_refusal_of_the_policy(tmp_path):
     assert (str(answer), answer.listener) == ("192.0.2.1:5060 299 Answer", 1)
 
 
-def test_who_rings_too_late_is_cancelled_and_not_heard(tmp_path):
+def test_180_after_timeout_is_cancelled_and_not_forwarded(tmp_path):
     relays = "await request.relay(request.lookup()[{}:][:1], timeout=1)"
     kit = kit_of(tmp_path, f"{relays.format(0)}; {relays.format(1)}")
     late = kit.request("INVITE", "sip:bob@example.com")[-1]
@@ -305,8 +310,8 @@ def test_who_rings_too_late_is_cancelled_and_not_heard(tmp_path):
     assert [each.message.method for each in kit.answer(late, 180)] == ["CANCEL"]
 
 
-def test_each_try_at_each_address_is_another_transaction(tmp_path):
-    """With all the breadth, whether the address before has refused or said nothing."""
+def test_each_attempt_at_each_address_is_a_new_transaction(tmp_path):
+    """Each gets the full Max-Breadth, whether the previous address rejected or timed out."""
     names = {"gw.example.net": ["192.0.2.50:5060", "192.0.2.51:5060"]}
     kit = with_policy(tmp_path, "for _ in range(3): await request.relay()", names=names)
     tries = [kit.request("INVITE", "sip:1@gw.example.net")[-1], kit.advance(4.1)[-1]]
@@ -316,7 +321,7 @@ def test_each_try_at_each_address_is_another_transaction(tmp_path):
     assert {each.header("Max-Breadth") for each in tries} == {"60"}
 
 
-def test_a_short_call_is_known_by_both_call_ids_and_not_kept_for_timer_c(tmp_path):
+def test_hidden_call_is_listed_by_both_call_ids_and_freed_before_timer_c(tmp_path):
     kit = kit_of(tmp_path, "request.hide(True); request.relay(request.lookup()[:1])")
     sent = kit.request("INVITE", "sip:bob@example.com")
     assert kit.world.layer.calls() == {hash_call_id(each.message.call_id) for each in sent}
@@ -326,7 +331,7 @@ def test_a_short_call_is_known_by_both_call_ids_and_not_kept_for_timer_c(tmp_pat
 
 
 @pytest.mark.parametrize(("ending", "sent"), [([], 1), (["reply desk 200 MESSAGE"], 0)])
-def test_a_message_goes_by_the_next_flow_unless_somebody_has_it(tmp_path, ending, sent):
+def test_message_tries_next_flow_unless_already_delivered(tmp_path, ending, sent):
     flow = Flow(tmp_path)
     flow.run(["registered alice 192.0.2.1:5060", "registered desk 192.0.2.4:5060 user=bob"])
     for name, host in (("spare", 3), ("bob", 2)):
@@ -337,7 +342,7 @@ def test_a_message_goes_by_the_next_flow_unless_somebody_has_it(tmp_path, ending
     assert flow.reply("bob", "430", "MESSAGE") == [other] * sent
 
 
-def test_a_redirection_within_a_call_keeps_its_contact(tmp_path):
+def test_in_dialog_redirect_keeps_its_contact(tmp_path):
     kit = with_policy(tmp_path, "request.record_route()\nrequest.relay()")
     (answer,) = kit.answer(kit.request("INVITE", "sip:bob@192.0.2.2")[-1], 200)
     again, moved = kit.follow_up(answer, "INVITE")[-1], {"Contact": "<sip:bob@10.0.0.7>"}
@@ -345,7 +350,7 @@ def test_a_redirection_within_a_call_keeps_its_contact(tmp_path):
 
 
 @pytest.mark.parametrize("method", ["INVITE", "MESSAGE"])
-def test_what_a_policy_drops_later_leaves_nothing(tmp_path, method):
+def test_request_dropped_after_sleep_leaves_no_state(tmp_path, method):
     kit = kit_of(tmp_path, "await request.sleep(1); request.drop()")
     kit.request(method, "sip:bob@example.com")
     assert kit.world.left()[0] == 1
@@ -353,8 +358,8 @@ def test_what_a_policy_drops_later_leaves_nothing(tmp_path, method):
     assert kit.world.left()[0] == 0
 
 
-def test_only_an_invite_is_cancelled(tmp_path):
-    """RFC 3261 §9.1: whoever else has the message may read it."""
+def test_only_invite_branches_are_cancelled(tmp_path):
+    """Non-INVITE requests are not cancelled, so other phones still get them (RFC 3261 §9.1)."""
     kit = kit_of(tmp_path, "request.relay(request.lookup())")
     slow, quick = kit.request("MESSAGE", "sip:bob@example.com")
     assert kit.answer(slow, 100) == []
@@ -362,7 +367,7 @@ def test_only_an_invite_is_cancelled(tmp_path):
 
 
 @pytest.mark.parametrize("is_heard", [True, False])
-def test_who_hangs_up_is_told_that_and_not_that_somebody_was_busy(tmp_path, is_heard):
+def test_cancelling_caller_gets_487_rather_than_earlier_486(tmp_path, is_heard):
     kit = kit_of(tmp_path, "request.relay(request.lookup())")
     _, busy, ringing = kit.request("INVITE", "sip:bob@example.com")
     kit.answer(busy, 486)
@@ -372,18 +377,18 @@ def test_who_hangs_up_is_told_that_and_not_that_somebody_was_busy(tmp_path, is_h
     assert told[-1].line == ("487 Answer" if is_heard else "487 Request Terminated")
 
 
-def test_a_target_that_cannot_be_read_costs_the_others_nothing(tmp_path):
+def test_malformed_target_does_not_affect_other_branches(tmp_path):
     kit = kit_of(tmp_path, "request.relay([target_for('sip:a@b@c'), *request.lookup()])")
     assert len(called(kit.request("INVITE", "sip:bob@example.com"))) == 2
 
 
-def test_as_many_targets_as_may_be_are_not_too_many(tmp_path):
+def test_maximum_number_of_targets_is_accepted(tmp_path):
     targets = f"[target_for(f'sip:{{n}}@192.0.2.2') for n in range({BRANCHES})]"
     kit = with_policy(tmp_path, f"request.relay({targets})")
     assert (len(called(kit.request("INVITE", "sip:all@example.com"))), kit.log) == (BRANCHES, [])
 
 
-def test_an_answer_without_a_tag_gets_none_with_the_name_that_was_called(tmp_path):
+def test_restoring_to_header_adds_no_tag_to_untagged_response(tmp_path):
     kit = with_policy(tmp_path, "request.change_to(uri='sip:desk@example.com'); request.relay()")
     invite = kit.request("INVITE", "sip:bob@192.0.2.2")[-1]
     (ringing,) = kit.world.deliver(response(invite.message, 180, b"Ringing", b""), invite.to)
@@ -397,7 +402,7 @@ def called(sent: list[Sent]) -> list[str]:
     return [each.line.partition("@")[2] for each in sent if each.line.startswith("INVITE")]
 
 
-def test_two_relays_at_once_forget_nobody_who_has_to_wait(tmp_path):
+def test_two_concurrent_relays_keep_all_lower_q_targets(tmp_path):
     kit = kit_of(tmp_path, TWO_USERS)
     for user, number, q in (("bob", 4, "0.5"), ("carol", 5, "1"), ("carol", 6, "0.5")):
         kit.register(f"sip:{user}@example.com", f"sip:{user}@192.0.2.{number}:5060", q=q)
@@ -412,14 +417,14 @@ def test_two_relays_at_once_forget_nobody_who_has_to_wait(tmp_path):
 @pytest.mark.parametrize(
     ("status", "reason"), [(200, 'SIP;cause=200;text="Call completed elsewhere"'), (302, None)]
 )
-def test_phones_list_a_missed_call_unless_the_policy_has_taken_it(tmp_path, status, reason):
+def test_cancel_says_completed_elsewhere_only_if_policy_answered(tmp_path, status, reason):
     kit = kit_of(tmp_path, f"request.relay(request.lookup()[:1]); request.reply({status})")
     invite = kit.request("INVITE", "sip:bob@example.com")[1]
     (cancel,) = kit.answer(invite, 180)
     assert (cancel.message.method, cancel.header("Reason")) == ("CANCEL", reason)
 
 
-def test_each_relay_says_itself_whether_others_ring_on(tmp_path):
+def test_ring_on_applies_per_relay_call(tmp_path):
     first = "await request.relay(request.lookup()[:1], ring_on=True)"
     kit = kit_of(tmp_path, f"{first}; request.relay(request.lookup()[1:])")
     kit.register("sip:bob@example.com", "sip:bob@192.0.2.4:5060")
@@ -428,7 +433,7 @@ def test_each_relay_says_itself_whether_others_ring_on(tmp_path):
     assert "CANCEL" in [each.message.method for each in kit.answer(declines, 603)]
 
 
-def test_nobody_more_to_be_called_ends_nothing(tmp_path):
+def test_relay_to_empty_list_does_not_end_running_fork(tmp_path):
     kit = kit_of(tmp_path, "request.relay(request.lookup()); request.relay([])")
     _, *invites = kit.request("INVITE", "sip:bob@example.com")
     assert [each.message.method for each in invites] == ["INVITE", "INVITE"]
@@ -436,8 +441,8 @@ def test_nobody_more_to_be_called_ends_nothing(tmp_path):
 
 
 @pytest.mark.parametrize(("status", "heard"), [(404, 404), (503, 500)])
-def test_the_policy_hears_what_became_of_each_relay(tmp_path, status, heard):
-    """And as its caller would (RFC 3261 §16.7 step 6)."""
+def test_policy_gets_outcome_of_each_relay(tmp_path, status, heard):
+    """The status is the one that the caller would get (RFC 3261 §16.7 step 6)."""
     lines = (
         "one = await request.relay(request.lookup()[:1])",
         "two = await request.relay(request.lookup()[1:])",
@@ -449,21 +454,21 @@ def test_the_policy_hears_what_became_of_each_relay(tmp_path, status, heard):
 
 
 @pytest.mark.parametrize("status", [300, 302, 399])
-def test_a_redirection_is_for_the_policy_that_goes_on(tmp_path, status):
+def test_redirect_is_discarded_when_policy_relays_again(tmp_path, status):
     relays = "await request.relay(request.lookup()[{}:][:1])"
     kit = kit_of(tmp_path, f"{relays.format(0)}; {relays.format(1)}")
     second = kit.answer(kit.request("INVITE", "sip:bob@example.com")[-1], status)[-1]
     assert kit.answer(second, 486)[-1].line == "486 Answer"
 
 
-def test_so_are_the_redirections_of_all_phones(tmp_path):
+def test_redirects_of_all_branches_are_discarded_on_next_relay(tmp_path):
     kit = kit_of(tmp_path, "for _ in range(2): await request.relay(request.lookup())")
     _, *invites = kit.request("INVITE", "sip:bob@example.com")
     again = [kit.answer(each, 302) for each in invites][-1][1:]
     assert [kit.answer(each, 486) for each in again][-1][-1].line == "486 Answer"
 
 
-def test_the_policy_hears_the_best_of_relays_that_were_joined(tmp_path):
+def test_outcome_is_best_response_of_concurrent_relays(tmp_path):
     lines = (
         "request.relay(request.lookup()[:1])",
         "outcome = await request.relay(request.lookup()[1:])",
@@ -475,7 +480,7 @@ def test_the_policy_hears_the_best_of_relays_that_were_joined(tmp_path):
     assert kit.answer(second, 500)[-1].line == "299 486"
 
 
-def test_of_too_many_targets_the_best_are_tried(tmp_path):
+def test_highest_q_targets_are_kept_when_over_branch_limit(tmp_path):
     desks = [f"192.0.2.{number + 50}:5060" for number in range(BRANCHES + 3)]
     users = f"[f'sip:{{n}}@example.com' for n in range({len(desks)})]"
     kit = with_policy(
@@ -495,7 +500,7 @@ def test_of_too_many_targets_the_best_are_tried(tmp_path):
 
 
 @pytest.mark.parametrize("rings_after", [1e-9, 0.0005, 0.001, 0.0015, 0.5, 0.9995])
-def test_timer_c_is_not_looked_at_for_ever_in_its_last_moment(tmp_path, rings_after):
+def test_timer_c_does_not_spin_just_before_expiry(tmp_path, rings_after):
     kit = kit_of(tmp_path, "request.relay(request.lookup()[:1])")
     ringing = kit.request("INVITE", "sip:bob@example.com")[-1]
     kit.advance(rings_after)
@@ -504,7 +509,7 @@ def test_timer_c_is_not_looked_at_for_ever_in_its_last_moment(tmp_path, rings_af
     assert {one.line.split()[0] for one in kit.advance(1.02)} == {"CANCEL"}
 
 
-def test_timer_c_has_the_time_of_its_setting_since_a_phone_was_heard_last(tmp_path):
+def test_configured_timer_c_restarts_on_provisional_response(tmp_path):
     kit = kit_of(tmp_path, "request.relay(request.lookup())")
     kit.world.worker.timer_c = 12.0
     ringing = kit.request("INVITE", "sip:bob@example.com")[-1]
@@ -524,7 +529,7 @@ def test_timer_c_has_the_time_of_its_setting_since_a_phone_was_heard_last(tmp_pa
     assert [ringing.message.branch in each for each in sent] == [False, True]
 
 
-def test_the_next_address_of_a_name_has_its_turn_after_the_time_of_its_setting(tmp_path):
+def test_dns_failover_uses_configured_timeout(tmp_path):
     kit = with_policy(tmp_path, "request.relay([target_for('sip:1@gw.example.net')])")
     first, second = address("192.0.2.50:5060"), address("192.0.2.51:5060")
     kit.world.names, kit.world.worker.failover = {b"gw.example.net": (first, second)}, 1.7
@@ -549,7 +554,7 @@ def test_the_next_address_of_a_name_has_its_turn_after_the_time_of_its_setting(t
         ([FLOW.format(3, 1), FLOW.format(2, 2)], "reply bob 430 {}"),
     ],
 )
-def test_no_other_way_to_a_phone_is_tried_when_all_is_over(
+def test_no_other_address_or_flow_is_tried_after_cancel_or_6xx(
     tmp_path, contacts, then, method, ending
 ):
     flow = Flow(tmp_path)
@@ -566,7 +571,7 @@ def test_no_other_way_to_a_phone_is_tried_when_all_is_over(
     assert flow.phones["alice"].received[-1].status == (603 if "603" in ending else 487)
 
 
-def test_a_message_that_is_declined_for_all_goes_to_no_name_that_is_resolved_later(tmp_path):
+def test_message_is_not_sent_to_name_resolved_after_6xx(tmp_path):
     flow = Flow(tmp_path)
     flow.run(["world names=pc.example.net:192.0.2.2:5060 dns=waits", "phone bob 192.0.2.2:5060"])
     flow.run(["registered alice 192.0.2.1:5060", "registered desk 192.0.2.4:5060 user=bob"])
@@ -575,7 +580,7 @@ def test_a_message_that_is_declined_for_all_goes_to_no_name_that_is_resolved_lat
     assert flow.run(["reply desk 603 MESSAGE", "dns"]) == ["alice <- 603 Answer (MESSAGE)"]
 
 
-def test_who_rings_late_hears_why_it_is_over_though_he_was_not_waited_for(tmp_path):
+def test_branch_ringing_after_its_timeout_gets_cancel_with_reason(tmp_path):
     kit = kit_of(tmp_path, "request.relay(request.lookup(), silence=2)")
     _, declines, late = kit.request("INVITE", "sip:bob@example.com")
     kit.answer(declines, 603)
@@ -585,7 +590,7 @@ def test_who_rings_late_hears_why_it_is_over_though_he_was_not_waited_for(tmp_pa
 
 
 @pytest.mark.parametrize("timeout", [5, None])
-def test_who_is_called_after_a_refusal_for_all_is_not_told_of_that(tmp_path, timeout):
+def test_branch_started_after_6xx_does_not_inherit_its_reason(tmp_path, timeout):
     then = f"request.relay([target_for('sip:box@192.0.2.9')], timeout={timeout})"
     kit = kit_of(tmp_path, f"await request.relay(request.lookup()); {then}")
     _, declines, rings = kit.request("INVITE", "sip:bob@example.com")
@@ -594,7 +599,7 @@ def test_who_is_called_after_a_refusal_for_all_is_not_told_of_that(tmp_path, tim
     assert {each.header("Reason") for each in kit.advance(182) if "CANCEL" in each.line} == {None}
 
 
-def test_a_refusal_that_crosses_an_answer_changes_nothing(tmp_path):
+def test_6xx_crossing_2xx_is_ignored(tmp_path):
     flow, told = ringing(tmp_path, ("1.0", "1.0", "1.0")), []
     flow.world.worker.tell_nodes = told.append
     flow.run(["reply bob 200", "reply bob2 603", "show Reason"])
@@ -603,7 +608,7 @@ def test_a_refusal_that_crosses_an_answer_changes_nothing(tmp_path):
     assert (len(told), flow.world.count("sipherd:internal_errors")) == (1, 0)
 
 
-def test_an_operator_can_find_out_why_nothing_came_of_a_target(tmp_path):
+def test_reason_for_unusable_target_is_logged(tmp_path):
     kit = with_policy(tmp_path, "request.relay()")
     for uri in ("sips:1@192.0.2.2", "sip:1@gone.example.net", "sip:1@192.0.2.2"):
         last = kit.request("INVITE", uri)[-1]
@@ -616,7 +621,7 @@ def test_an_operator_can_find_out_why_nothing_came_of_a_target(tmp_path):
     ]
 
 
-def test_no_answer_of_ours_within_a_call_shows_a_hidden_call_id(tmp_path):
+def test_local_in_dialog_response_does_not_leak_hidden_call_id(tmp_path):
     kit = with_policy(tmp_path, "request.hide(True)\nrequest.relay(timeout=1)")
     invite = kit.request("INVITE", "sip:bob@192.0.2.2")[-1]
     kit.follow_up(kit.answer(invite, 200)[-1], "ACK")
@@ -625,14 +630,14 @@ def test_no_answer_of_ours_within_a_call_shows_a_hidden_call_id(tmp_path):
     assert (told.line, told.header("Call-ID")) == ("408 Request Timeout", invite.header("Call-ID"))
 
 
-def test_who_has_rung_for_too_long_says_so_himself(tmp_path):
+def test_408_from_callee_keeps_its_reason_phrase(tmp_path):
     kit = kit_of(tmp_path, "request.relay(request.lookup()[:1])")
     invite = kit.request("INVITE", "sip:bob@example.com")[-1]
     assert kit.answer(invite, 408, "Nobody home")[-1].line == "408 Nobody home"
 
 
 @pytest.mark.parametrize(("breadth", "phones"), [("3", 2), ("4", 4)])
-def test_who_rings_already_counts_for_the_breadth(tmp_path, breadth, phones):
+def test_active_branches_count_against_max_breadth(tmp_path, breadth, phones):
     """RFC 5393 §5.3.3."""
     kit = kit_of(tmp_path, TWO_USERS)
     for number in (5, 6):
@@ -641,15 +646,15 @@ def test_who_rings_already_counts_for_the_breadth(tmp_path, breadth, phones):
     assert len(called(sent)) == phones
 
 
-def test_one_more_phone_needs_one_more_of_the_breadth(tmp_path):
+def test_additional_branch_needs_remaining_max_breadth(tmp_path):
     kit = kit_of(tmp_path, "for phone in request.lookup(): request.relay([phone])")
     assert (
         len(called(kit.request("INVITE", "sip:bob@example.com", headers={"Max-Breadth": "1"}))) == 1
     )
 
 
-def test_a_late_success_within_a_call_follows_another_answer(tmp_path: Path) -> None:
-    """RFC 3261 §16.7 step 5: who has given up hears all the same what the callee has agreed to."""
+def test_late_2xx_to_reinvite_is_forwarded_after_408(tmp_path: Path) -> None:
+    """The 2xx is forwarded even after the request has timed out (RFC 3261 §16.7 step 5)."""
     kit = with_policy(tmp_path, "request.record_route()\nrequest.relay(timeout=4)")
     invite = kit.request("INVITE", "sip:bob@192.0.2.2")[-1]
     (answer,) = kit.answer(invite, 200)
@@ -659,25 +664,25 @@ def test_a_late_success_within_a_call_follows_another_answer(tmp_path: Path) -> 
     assert [each.line for each in kit.answer(again, 200)] == ["200 Answer"]
 
 
-def test_a_relay_may_take_longer_than_calls_may_ring(tmp_path):
+def test_relay_timeout_may_exceed_default_ring_time(tmp_path):
     kit = kit_of(tmp_path, "request.relay(request.lookup()[:1], timeout=9)")
     kit.world.worker.answer_time = 3
     kit.answer(kit.request("INVITE", "sip:bob@example.com")[-1], 180)
     assert (kit.advance(8.9), kit.advance(0.2)[-1].line) == ([], "408 Request Timeout")
 
 
-def test_a_policy_that_relays_for_ever_is_stopped(tmp_path):
+def test_policy_that_relays_endlessly_is_stopped(tmp_path):
     kit = with_policy(tmp_path, "for _ in range(999): await request.relay([])")
     kit.request("INVITE", "sip:bob@example.com")
     assert kit.count("sipherd:policy_errors") == 1
 
 
-def test_an_answer_passes_a_policy_that_exits(tmp_path):
+def test_response_is_forwarded_if_on_reply_raises_system_exit(tmp_path):
     kit = kit_of(tmp_path, "request.relay()", "def on_reply(request, reply): raise SystemExit")
     assert kit.answer(kit.request("INVITE", "sip:bob@192.0.2.2")[-1], 180)[-1].line == "180 Answer"
 
 
-def test_each_request_of_a_caller_sets_off_its_own(tmp_path):
+def test_send_request_gets_distinct_branch_per_incoming_request(tmp_path):
     kit = with_policy(tmp_path, "await request.send_request('OPTIONS', 'sip:192.0.2.8')")
     changes = (b"", b""), (b"CSeq: 1", b"CSeq: 2"), (b"tag=a", b"tag=b")
     vias = [(f"192.0.2.1;branch=z9hG4bK{number}",) for number in range(3)]
@@ -685,7 +690,7 @@ def test_each_request_of_a_caller_sets_off_its_own(tmp_path):
     assert len({kit.receive(each)[-1].message.branch for each in came}) == 3
 
 
-def test_a_call_whose_policy_fails_before_it_goes_on_leaves_its_profile(tmp_path):
+def test_call_leaves_profile_if_policy_fails_before_relay(tmp_path):
     policy = "request.join_profile('caller', 'alice'); raise KeyError"
     kit = with_policy(tmp_path, policy, profiles=["caller"])
     assert kit.request("INVITE", "sip:bob@example.com")[-1].message.status == 500
@@ -705,8 +710,8 @@ def test_a_call_whose_policy_fails_before_it_goes_on_leaves_its_profile(tmp_path
         ("await request.sleep(9)", 486, 487),
     ],
 )
-def test_a_call_that_joins_a_profile_while_it_rings_leaves_it(tmp_path, then, status, code):
-    """Its INVITE has gone on without our Route, so no BYE will say when it is over."""
+def test_call_joining_profile_after_relay_leaves_it_again(tmp_path, then, status, code):
+    """The INVITE was forwarded without Record-Route, so the proxy will see no BYE."""
     policy = f"outcome = request.relay(); request.join_profile('caller', 'alice'); {then}"
     kit = with_policy(tmp_path, policy, profiles=["caller"])
     invite = kit.request("INVITE", "sip:bob@192.0.2.2")[-1]
@@ -717,7 +722,7 @@ def test_a_call_that_joins_a_profile_while_it_rings_leaves_it(tmp_path, then, st
     assert kit.world.worker.dialogs.open(key).record().end_code == code
 
 
-def test_a_tracked_call_follows_who_moves_in_his_answer_to_an_update(tmp_path):
+def test_200_to_update_refreshes_remote_target(tmp_path):
     kit = with_policy(tmp_path, "request.record_route()\nrequest.relay()", profiles=[])
     (answer,) = kit.answer(kit.request("INVITE", "sip:bob@192.0.2.2")[-1], 200)
     kit.answer(kit.follow_up(answer, "UPDATE")[-1], 200, headers={"Contact": "<sip:new@192.0.2.2>"})
@@ -729,14 +734,14 @@ TWO_ADDRESSES = {"gw.example.net": ["192.0.2.50:5060", "192.0.2.51:5060"]}
 
 
 @pytest.mark.parametrize("status", [500, 502, 504, 603])
-def test_no_failure_but_503_is_one_for_the_next_address(tmp_path, status):
+def test_only_503_fails_over_to_next_address(tmp_path, status):
     """RFC 3263 §4.3."""
     kit = with_policy(tmp_path, "request.relay()", names=TWO_ADDRESSES)
     (first,) = kit.request("MESSAGE", "sip:1@gw.example.net")
     assert [each.line for each in kit.answer(first, status)] == [f"{status} Answer"]
 
 
-def test_the_last_address_has_its_full_time_whenever_the_one_before_has_refused(tmp_path):
+def test_last_address_gets_full_timeout_after_late_503(tmp_path):
     kit = with_policy(tmp_path, "request.relay()", names=TWO_ADDRESSES)
     first = kit.request("INVITE", "sip:1@gw.example.net")[-1]
     kit.advance(3.9)
@@ -745,7 +750,7 @@ def test_the_last_address_has_its_full_time_whenever_the_one_before_has_refused(
     assert [each.line for each in kit.answer(last, 180)] == ["180 Answer"]
 
 
-def test_no_next_address_is_tried_when_its_relay_is_over(tmp_path):
+def test_no_dns_failover_after_relay_timeout(tmp_path):
     policy = "await request.relay(timeout=1); await request.sleep(9)"
     kit = with_policy(tmp_path, policy, names=TWO_ADDRESSES)
     (first,) = kit.request("MESSAGE", "sip:1@gw.example.net")
@@ -753,7 +758,7 @@ def test_no_next_address_is_tried_when_its_relay_is_over(tmp_path):
     assert kit.answer(first, 503) == []
 
 
-def test_the_time_of_a_relay_that_has_failed_does_not_end_the_next(tmp_path):
+def test_timeout_of_failed_relay_does_not_end_next_relay(tmp_path):
     lines = "await request.relay(timeout=5)", "outcome = await request.relay()"
     kit = with_policy(tmp_path, "\n".join([*lines, "request.log(str(outcome.status))"]))
     second = kit.answer(kit.request("INVITE", "sip:bob@192.0.2.2")[-1], 486)[-1]
@@ -763,7 +768,7 @@ def test_the_time_of_a_relay_that_has_failed_does_not_end_the_next(tmp_path):
     assert [line.split()[0] for line in kit.log] == ["202"]
 
 
-def test_groups_share_the_breadth_of_what_has_been_here_before(tmp_path):
+def test_q_groups_share_max_breadth_of_spiralled_request(tmp_path):
     kit = kit_of(tmp_path, "request.relay(request.lookup())")
     kit.register("sip:bob@example.com", "sip:bob@192.0.2.4:5060", q="0.5")
     vias = [f"192.0.2.{host};branch=z9hG4bK{host}" for host in (1, 100, 9)]
@@ -772,7 +777,7 @@ def test_groups_share_the_breadth_of_what_has_been_here_before(tmp_path):
 
 
 @pytest.mark.parametrize(("method", "status"), [("INVITE", 408), ("MESSAGE", 100)])
-def test_what_a_fork_says_itself_tells_a_caller_where_he_is(tmp_path, method, status):
+def test_local_responses_of_fork_include_received_and_rport(tmp_path, method, status):
     """RFC 3581 §4."""
     kit = with_policy(tmp_path, "request.relay(timeout=6)")
     kit.receive(request(method, vias=("10.0.0.7;branch=z9hG4bKa;rport",)).data)
@@ -780,7 +785,7 @@ def test_what_a_fork_says_itself_tells_a_caller_where_he_is(tmp_path, method, st
     assert (answer.message.via.received, answer.message.via.rport) == (b"192.0.2.1", 5060)
 
 
-def test_a_policy_changes_the_lines_of_an_answer(tmp_path):
+def test_on_reply_can_change_response_headers(tmp_path):
     handler = """
     def on_reply(request, reply):
         reply.replace_header("Server", f"{reply.method} {reply.remove_header('X-Inner')}")
@@ -791,7 +796,7 @@ def test_a_policy_changes_the_lines_of_an_answer(tmp_path):
     assert (answer.message.named(b"Server"), answer.header("X-Inner")) == ([b"MESSAGE 2"], None)
 
 
-def test_a_refusal_stays_hidden_though_another_phone_has_spoilt_our_via(tmp_path):
+def test_failure_stays_topology_hidden_if_other_branch_corrupts_via(tmp_path):
     kit = kit_of(tmp_path, "request.hide(); request.relay(request.lookup())")
     _, busy, odd = kit.request("INVITE", "sip:bob@example.com")
     kit.answer(busy, 486, headers={"Record-Route": "<sip:inner;lr>"})
@@ -801,7 +806,7 @@ def test_a_refusal_stays_hidden_though_another_phone_has_spoilt_our_via(tmp_path
 
 
 @pytest.mark.parametrize(("last", "heard"), [(487, "487 Answer"), (600, "600 Answer")])
-def test_all_of_many_phones_are_cancelled_and_any_may_have_the_last_word(tmp_path, last, heard):
+def test_all_branches_are_cancelled_and_last_may_set_final_response(tmp_path, last, heard):
     kit = kit_of(tmp_path, "request.relay(request.lookup())")
     for host in (4, 5, 6):
         kit.register("sip:bob@example.com", f"sip:bob@192.0.2.{host}:5060")
@@ -815,7 +820,7 @@ def test_all_of_many_phones_are_cancelled_and_any_may_have_the_last_word(tmp_pat
     assert [each.line for each in sent if each.to != final.to][-1] == heard
 
 
-def test_the_policy_hears_the_best_of_its_last_relay(tmp_path):
+def test_outcome_is_best_response_of_last_relay(tmp_path):
     lines = "for _ in range(2): outcome = await request.relay(request.lookup())"
     kit = kit_of(tmp_path, f"{lines}\nrequest.reply(299, str(outcome.status))")
     _, *invites = kit.request("INVITE", "sip:bob@example.com")

@@ -1,4 +1,4 @@
-"""Telephones that send their calls elsewhere: at whose expense, and how far."""
+"""Tests for call forwarding by a phone's 3xx redirect: billing, limits and loops."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ def kit(tmp_path: Path) -> PolicyKit:
 
 
 def send_on(kit: PolicyKit, invite, *contacts: str, **headers: str) -> list:
-    """A telephone answers 302."""
+    """Respond to `invite` with a 302 to `contacts`."""
     return kit.answer(invite, 302, headers={"Contact": ", ".join(contacts), **headers})
 
 
@@ -65,7 +65,7 @@ def record_of(kit: PolicyKit) -> DialogRecord:
     "to",
     ["sip:4917155@example.com", "sip:4917155@192.0.2.2", "sip:4917155@192.0.2.100", "tel:4917155"],
 )
-def test_to_a_mobile_at_the_expense_of_who_forwards(kit, to):
+def test_call_forwarded_to_mobile_is_billed_to_forwarding_user(kit, to):
     invite = kit.request("INVITE", "sip:bob@example.com", **OUTSIDE)[-1]
     out = send_on(kit, invite, f"<{to}>")[-1]
     assert str(out) == f"{CARRIER} INVITE sip:4917155@{CARRIER}"
@@ -77,13 +77,13 @@ def test_to_a_mobile_at_the_expense_of_who_forwards(kit, to):
 
 
 @pytest.mark.parametrize("called", ["sip:b%6Fb@example.com", "sip:bob@192.0.2.100"])
-def test_who_forwards_is_the_same_however_he_is_called(kit, called):
+def test_forwarding_user_is_normalised_from_any_called_uri(kit, called):
     out = send_on(kit, kit.request("INVITE", called, **OUTSIDE)[-1], "<sip:4917155@example.com>")
     assert str(out[-1]) == f"{CARRIER} INVITE sip:4917155@{CARRIER}"
     assert record_of(kit).forwarded_by == b"bob@example.com"
 
 
-def test_where_nobody_answers_the_voicemail_is_that_of_who_was_called(kit):
+def test_failed_forward_goes_to_voicemail_of_original_callee(kit):
     invite = kit.request("INVITE", "sip:bob@example.com", **OUTSIDE)[-1]
     out = send_on(kit, invite, "<sip:4917155@example.com>")[-1]
     last = kit.answer(out, 486)[-1]
@@ -92,8 +92,8 @@ def test_where_nobody_answers_the_voicemail_is_that_of_who_was_called(kit):
     assert told == [[b"bob"], []], "nothing of where else it has been"
 
 
-def test_the_voicemail_hears_who_has_called():
-    """And not that its own user does: it would let the caller hear his messages."""
+def test_voicemail_gets_identity_of_original_caller():
+    """With the mailbox owner's identity, the voicemail would play the messages to the caller."""
     kit = PolicyKit(EXAMPLES / "residential.py", users={"bob": "secret"}, profiles=[])
     kit.add_address(1, "192.0.2.50")
     kit.register("sip:bob@example.com", "sip:bob@192.0.2.2:5060")
@@ -109,14 +109,14 @@ def test_the_voicemail_hears_who_has_called():
     assert record_of(kit).forwarded_by == b""
 
 
-def test_what_the_policy_refuses_stays_here(kit):
+def test_redirect_rejected_by_policy_is_not_followed(kit):
     invite = kit.request("INVITE", "sip:bob@example.com", **OUTSIDE)[-1]
     last = send_on(kit, invite, "<sip:eve@example.net>")[-1]
     assert str(last) == f"{PHONES['voicemail']} INVITE sip:voicemail@{PHONES['voicemail']}"
     assert str(kit.answer(last, 404)[-1]) == f"{CARRIER} 404 Answer"
 
 
-def test_who_sends_a_call_on_is_a_colleague_of_his_own_domain_alone(tmp_path):
+def test_forwarding_user_is_same_tenant_only_in_own_domain(tmp_path):
     (tmp_path / "routing.py").write_text(
         "async def on_request(request):\n    request.log('asked', own=request.is_from_colleague)\n"
         "    if phones := request.lookup():\n"
@@ -131,7 +131,7 @@ def test_who_sends_a_call_on_is_a_colleague_of_his_own_domain_alone(tmp_path):
         assert f"'own': {domain == 'example.com'}" in kit.log[1]
 
 
-def test_the_policy_hears_why_a_place_is_not_called(tmp_path):
+def test_follow_reports_why_redirect_target_was_not_called(tmp_path):
     (tmp_path / "routing.py").write_text(
         "async def on_request(request):\n    if not request.is_for_us:\n"
         "        return request.uri.user.isdigit() and request.reply(int(request.uri.user))\n"
@@ -164,7 +164,7 @@ async def on_request(request):
 
 
 def forwarded_twice(folder: Path, follows: bool, goes_on: bool) -> tuple[PolicyKit, list]:
-    """Bob sends a call to Carol, and she to a number that nobody may call."""
+    """Forward a call from Bob to Carol, and from Carol to a forbidden number."""
     (folder / "routing.py").write_text(PAYING.format(follows=follows, goes_on=goes_on))
     kit = PolicyKit(folder / "routing.py", profiles=[])
     for user, place in PHONES.items():
@@ -176,19 +176,19 @@ def forwarded_twice(folder: Path, follows: bool, goes_on: bool) -> tuple[PolicyK
 
 
 @pytest.mark.parametrize("follows", [True, False])
-def test_nobody_pays_for_where_the_next_phone_sends_a_call(tmp_path, follows):
+def test_second_forward_is_billed_to_second_user(tmp_path, follows):
     kit, sent = forwarded_twice(tmp_path, follows, goes_on=False)
     assert [fields["payer"] for *_, fields in kit.world.log.events] == [b"carol@example.com"]
     assert sent[-1].message.status == 480
 
 
-def test_who_forwards_pays_again_when_the_next_one_has_done_so_in_vain(tmp_path):
+def test_billing_reverts_to_first_user_when_second_forward_fails(tmp_path):
     kit, sent = forwarded_twice(tmp_path, follows=True, goes_on=True)
     assert sent[-1].to.hostport.decode() == PHONES["voicemail"]
     assert record_of(kit).forwarded_by == b"bob@example.com"
 
 
-def test_never_in_circles(kit):
+def test_forwarding_loop_is_not_followed(kit):
     invite = kit.request("INVITE", "sip:bob@example.com", **OUTSIDE)[-1]
     second = send_on(kit, invite, "<sip:carol@example.com>")[-1]
     assert str(second) == f"{PHONES['carol']} INVITE sip:carol@{PHONES['carol']}"
@@ -196,8 +196,8 @@ def test_never_in_circles(kit):
     assert str(third) == f"{PHONES['voicemail']} INVITE sip:voicemail@{PHONES['voicemail']}"
 
 
-def test_who_is_none_of_our_phones_sends_no_call_on(tmp_path):
-    """At whose expense would that be?"""
+def test_redirect_from_unregistered_target_is_not_followed(tmp_path):
+    """There would be no account to bill."""
     (tmp_path / "routing.py").write_text(
         "from proxy.registrar.lookup import target_for\nasync def on_request(request):\n"
         "    outcome = await request.relay([target_for('sip:1@192.0.2.9')])\n"
@@ -209,7 +209,7 @@ def test_who_is_none_of_our_phones_sends_no_call_on(tmp_path):
 
 
 @pytest.mark.parametrize("status", [300, 302, 399])
-def test_no_caller_hears_of_it(kit, status):
+def test_redirect_is_not_passed_to_caller(kit, status):
     for host in (4, 5):
         kit.register("sip:dave@example.com", f"sip:dave@192.0.2.{host}:5060")
     for invite in kit.request("INVITE", "sip:dave@example.com", **OUTSIDE)[1:]:
@@ -217,7 +217,7 @@ def test_no_caller_hears_of_it(kit, status):
     assert str(sent[-1]) == f"{CARRIER} 480 Temporarily Unavailable"
 
 
-def test_what_another_phone_has_said_still_counts(kit):
+def test_failure_of_other_branch_is_kept_when_redirect_is_rejected(kit):
     for host in (4, 5):
         kit.register("sip:dave@example.com", f"sip:dave@192.0.2.{host}:5060")
     _, refuses, forwards = kit.request("INVITE", "sip:dave@example.com", **OUTSIDE)
@@ -229,7 +229,7 @@ def test_what_another_phone_has_said_still_counts(kit):
 
 
 @pytest.mark.parametrize(("less", "more"), [(";q=0", ";q=0.1"), (";q=0.999", "")])
-def test_the_most_wanted_place(kit, less, more):
+def test_redirect_contact_with_highest_q_is_followed(kit, less, more):
     invite = kit.request("INVITE", "sip:bob@example.com", **OUTSIDE)[-1]
     contacts = [f"<sip:4917155@example.com>{less}", f"<sip:carol@example.com?a=b>{more}"]
     contacts.insert(0, "<sip:no@such@place>")
@@ -250,8 +250,8 @@ async def on_request(request):
 """
 
 
-def test_a_phone_has_no_part_in_what_its_caller_may_do(tmp_path):
-    """Who calls from a trusted address pays for nothing that a phone sends on, and only there."""
+def test_forwarded_call_does_not_inherit_privileges_of_caller(tmp_path):
+    """The caller's trusted address applies to the original request only, not to a redirect."""
     (tmp_path / "routing.py").write_text(TELLING)
     kit = PolicyKit(tmp_path / "routing.py", profiles=[])
     kit.add_address(1, "192.0.2.50")
@@ -288,7 +288,7 @@ async def on_request(request):
 
 @pytest.mark.parametrize("profiles", [None, []])
 @pytest.mark.parametrize("place", ["busy", "forbidden"])
-def test_names_and_body_for_a_place_that_comes_to_nothing_are_forgotten(tmp_path, place, profiles):
+def test_header_and_body_changes_for_failed_redirect_are_reverted(tmp_path, place, profiles):
     (tmp_path / "routing.py").write_text(RENAMING)
     kit = PolicyKit(tmp_path / "routing.py", profiles=profiles)
     for user, at in PHONES.items():
@@ -303,7 +303,7 @@ def test_names_and_body_for_a_place_that_comes_to_nothing_are_forgotten(tmp_path
     assert last.message.to_addr.display == bye.message.to_addr.display == b"Bob"
 
 
-def test_an_engine_then_sees_the_callers_own_offer_again(tmp_path):
+def test_media_relay_gets_original_offer_after_failed_redirect(tmp_path):
     async def policy(request) -> None:
         if request.method == "REGISTER":
             request.save()
@@ -340,7 +340,7 @@ await request.follow(await request.relay(request.lookup()))
         ("<tel:1 2>", False),
     ],
 )
-def test_a_phone_sends_a_call_on_that_another_has_declined_before(tmp_path, contact, asked):
+def test_redirect_is_followed_after_earlier_relay_was_declined(tmp_path, contact, asked):
     kit = with_policy(tmp_path, SECOND)
     kit.register("sip:bob@example.com", f"sip:bob@{PHONES['bob']}")
     invite = kit.answer(kit.request("INVITE", "sip:bob@192.0.2.100")[-1], 603)[-1]

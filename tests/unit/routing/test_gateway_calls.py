@@ -1,4 +1,4 @@
-"""Calls to gateways that ask for a login, cannot be sent, or are wanted elsewhere meanwhile."""
+"""Tests for gateway calls: authentication, unsendable requests, DNS failover and quotas."""
 
 from __future__ import annotations
 
@@ -42,14 +42,14 @@ def kit(tmp_path: Path) -> PolicyKit:
 
 
 def trunk(folder: Path, members: dict[str, Any], names: Any = None, **settings: Any) -> PolicyKit:
-    """A server that brings all calls to one set of gateways."""
+    """Return a `PolicyKit` that routes all calls to one gateway set."""
     group = {"order": "listed", "members": members, **settings}
     body = "await request.relay_to('trunk')"
     return with_policy(folder, body, gateways={"trunk": group}, names=names or {})
 
 
-def test_a_prack_names_the_invite_as_its_receiver_has_seen_it(kit: PolicyKit) -> None:
-    """RFC 3262 §7.2: a gateway refuses one for an INVITE that it has not got."""
+def test_prack_rack_uses_cseq_of_authenticated_invite(kit: PolicyKit) -> None:
+    """A gateway rejects a PRACK whose RAck matches no INVITE it received (RFC 3262 §7.2)."""
     first = call(kit)
     (second,) = requests(kit.answer(first, 407, headers=challenge()))
     reliable = {"Require": "100rel", "RSeq": "7"}
@@ -75,7 +75,7 @@ def test_a_prack_names_the_invite_as_its_receiver_has_seen_it(kit: PolicyKit) ->
     assert answer.header("CSeq") == f"{number + 1} PRACK"
 
 
-def test_the_log_has_the_first_refusal_of_a_login_and_the_tenth(kit: PolicyKit) -> None:
+def test_first_and_tenth_credential_rejection_are_logged(kit: PolicyKit) -> None:
     kit.world.worker.features[Gateways].uniform, nonces = random.Random(1).random, set()
     for _ in range(11):
         again = kit.answer(call(kit), 407, headers=challenge())[-1]
@@ -86,7 +86,7 @@ def test_the_log_has_the_first_refusal_of_a_login_and_the_tenth(kit: PolicyKit) 
 
 
 @pytest.mark.parametrize("status", [200, 488])
-def test_caller_and_policy_hear_what_is_said_after_a_login(tmp_path: Path, status: int) -> None:
+def test_caller_and_policy_get_response_to_authenticated_retry(tmp_path: Path, status: int) -> None:
     told = "request.log('heard', status=(await request.relay()).status)"
     kit = made(tmp_path, POLICY.replace("request.relay()", told))
     (info,) = kit.follow_up(answered(kit), "INFO")
@@ -95,7 +95,7 @@ def test_caller_and_policy_hear_what_is_said_after_a_login(tmp_path: Path, statu
     assert [fields["status"] for *_, fields in kit.world.log.events] == [status]
 
 
-def test_what_cannot_be_sent_takes_no_place(kit: PolicyKit) -> None:
+def test_unsendable_request_takes_no_gateway_channel(kit: PolicyKit) -> None:
     sent = kit.receive(
         """
         INVITE sip:+4930@example.com SIP/2.0
@@ -117,13 +117,13 @@ def test_what_cannot_be_sent_takes_no_place(kit: PolicyKit) -> None:
     [
         ((404, 500), "404 404"),
         ((486, 404), "404 404"),
-        ((407, 407), "500 None"),  # which refuses our login: nothing for a caller
+        ((407, 407), "500 None"),  # credentials rejected: the 407 is not for the caller
     ],
 )
-def test_the_policy_hears_what_its_caller_would(
+def test_gateway_result_is_response_the_caller_would_get(
     tmp_path: Path, answers: tuple[int, int], heard: str
 ) -> None:
-    """The best of all answers, whoever has given it."""
+    """The result is the best response from any gateway."""
     kit = with_policy(
         tmp_path,
         "way = await request.relay_to('trunk', try_next=(404, 486, 500))\n"
@@ -143,16 +143,16 @@ NORTH_WEST = {"gw.example.net": ["192.0.2.48:5060", "192.0.2.49:5060"]}
     ("within", "says", "asked"),
     [
         (2, 0, {0: "48", 2: "49", 4: "51"}),
-        (6, 0, {0: "48", 4: "49", 8: "51"}),  # who is silent for four seconds is not there
+        (6, 0, {0: "48", 4: "49", 8: "51"}),  # four seconds without a response means unreachable
         (6, 100, {0: "48", 4: "49", 12: "51"}),
         (2, 486, {0: "48", 2: "49"}),
         (6, 486, {0: "48", 4: "49"}),
     ],
 )
-def test_each_address_of_a_gateway_has_its_time_to_ring_and_its_word_counts(
+def test_each_gateway_address_has_own_ringing_timeout_and_response(
     tmp_path: Path, within: int, says: int, asked: dict[int, str]
 ) -> None:
-    """What the second address `says` to the call, if anything."""
+    """`says` is the status with which the second address responds, or 0 for no response."""
     members = {"north": {"uri": "sip:gw.example.net"}, "south": {"uri": "sip:192.0.2.51"}}
     kit = trunk(tmp_path, members, NORTH_WEST, ringing_within=within)
     found = {0: call(kit).to.host.decode()[-2:]}
@@ -165,7 +165,7 @@ def test_each_address_of_a_gateway_has_its_time_to_ring_and_its_word_counts(
     assert found == asked
 
 
-def test_a_late_answer_of_any_address_counts_for_its_gateway(tmp_path: Path) -> None:
+def test_late_2xx_from_any_address_counts_for_its_gateway(tmp_path: Path) -> None:
     members = {"north": {"uri": "sip:gw.example.net"}, "south": {"uri": "sip:192.0.2.51"}}
     kit = trunk(tmp_path, members, NORTH_WEST)
     call(kit)
@@ -173,13 +173,13 @@ def test_a_late_answer_of_any_address_counts_for_its_gateway(tmp_path: Path) -> 
     assert [calls_on(kit, name) for name in members] == [1, 0]
 
 
-def test_a_gateway_with_a_dead_address_is_heard_at_its_other_one(tmp_path: Path) -> None:
+def test_gateway_with_one_dead_address_works_via_the_other(tmp_path: Path) -> None:
     login = {"username": "us", "password": "secret"}
     members = {"north": {"uri": "sip:gw.example.net", **login}, "south": {"uri": "sip:192.0.2.51"}}
     kit = trunk(tmp_path, members, NORTH_WEST, ringing_within=5)
 
     def second() -> Sent:
-        """What its other address gets."""
+        """Return the INVITE sent to the gateway's second address."""
         return [each for each in requests(kit.advance(4.1)) if each.to.host == b"192.0.2.49"][-1]
 
     for _ in range(4):
@@ -196,15 +196,15 @@ def test_a_gateway_with_a_dead_address_is_heard_at_its_other_one(tmp_path: Path)
     [
         ({}, {}, 1, [("INVITE", 0.1)]),
         ({}, {}, 0, [("503", 0.1)]),
-        ({"calls": 5}, {}, 1, [("503", 0.0)]),  # no node has room there
+        ({"calls": 5}, {}, 1, [("503", 0.0)]),  # no node has a free channel
         ({"enabled": False}, {}, 1, [("503", 0.0)]),
         ({}, {"south": {"uri": "sip:192.0.2.51"}}, 0, [("INVITE", 0.0), ("500", 0.1)]),
     ],
 )
-def test_places_that_another_node_does_not_need_are_waited_for(
+def test_call_waits_for_quota_unused_by_other_node(
     tmp_path, monkeypatch, north, others, places, sent
 ):
-    """Nodes divide the calls that a gateway takes, and this one has brought its share there."""
+    """The nodes divide a gateway's call limit, and this node has used up its quota."""
     monkeypatch.setattr(fake_worker, "Profiles", partial(Profiles, divided=True))
     busy = {name: {"uri": "sip:192.0.2.49", "calls": 1} for name in ("off", "full")}
     kit = trunk(tmp_path, {**busy, "north": {"uri": "sip:192.0.2.50", "calls": 5}, **others})
@@ -229,9 +229,9 @@ def test_places_that_another_node_does_not_need_are_waited_for(
     assert [(each.line.split()[0], round(each.at - kit.world.started, 1)) for each in found] == sent
 
 
-def test_a_gateway_that_nothing_leads_to_leaves_the_others_known(tmp_path: Path) -> None:
+def test_unroutable_gateway_does_not_break_source_matching_of_others(tmp_path: Path) -> None:
     members = {"private": {"uri": "sips:192.0.2.49"}, "north": {"uri": "sip:192.0.2.50"}}
-    sets = {"trunk": {"members": members}}  # of a server that speaks UDP alone
+    sets = {"trunk": {"members": members}}  # this server supports only UDP
     kit = with_policy(tmp_path, "request.reply(299, request.gateway.name)", gateways=sets)
     (answer,) = kit.request("OPTIONS", "sip:example.com", source="192.0.2.50:5060")
     assert answer.line == "299 north"
@@ -245,7 +245,7 @@ def test_a_gateway_that_nothing_leads_to_leaves_the_others_known(tmp_path: Path)
         ("gone.example.net", b"no address"),
     ],
 )
-def test_a_gateway_that_nothing_can_be_sent_to_is_told_from_a_silent_one(
+def test_down_reason_distinguishes_unreachable_from_timeout(
     tmp_path: Path, host: str, reason: bytes
 ) -> None:
     members = {"north": {"uri": f"sip:{host}"}, "south": {"uri": "sip:192.0.2.51"}}
@@ -256,7 +256,7 @@ def test_a_gateway_that_nothing_can_be_sent_to_is_told_from_a_silent_one(
     assert kit.log[-1] == f"gateway is down {{'gateway': 'north', 'reason': {reason!r}}}"
 
 
-def test_what_phones_have_said_before_is_no_answer_of_a_gateway(tmp_path: Path) -> None:
+def test_gateway_result_excludes_earlier_responses_of_phones(tmp_path: Path) -> None:
     kit = with_policy(
         tmp_path,
         "await request.relay(request.lookup())\n"
@@ -270,14 +270,14 @@ def test_what_phones_have_said_before_is_no_answer_of_a_gateway(tmp_path: Path) 
     assert responses(kit.answer(second, 486))[0].line == "299 486 486"
 
 
-def test_routes_have_the_patience_of_their_own_set(tmp_path: Path) -> None:
+def test_prefix_routes_use_response_timeout_of_their_own_set(tmp_path: Path) -> None:
     sets = {"a": {"table": "dr_gateways", "silence": 2}, "b": {"table": "dispatcher", "silence": 9}}
     patience = with_policy(tmp_path, "pass", gateways=sets).world.worker.features[Gateways].patience
     assert [patience[name].silence for name in ("", "a", "b")] == [2, 2, 9]
 
 
-def test_who_is_no_gateway_any_more_is_not_known_as_one(tmp_path: Path) -> None:
-    """A reload has taken it out, and the DNS still knows its name."""
+def test_removed_gateway_is_no_longer_matched_by_source(tmp_path: Path) -> None:
+    """A reload has removed the gateway, but its name still resolves."""
     there = fake_worker.address(AT)
     kits = [
         with_policy(
@@ -296,7 +296,7 @@ def test_who_is_no_gateway_any_more_is_not_known_as_one(tmp_path: Path) -> None:
     assert worker.features[Gateways].sources.find(there, b"") is None
 
 
-def test_two_gateways_at_one_address_are_told_apart_by_our_listener(tmp_path: Path) -> None:
+def test_two_gateways_at_one_address_are_distinguished_by_listener(tmp_path: Path) -> None:
     members = {f"gw{n}": {"uri": f"sip:{AT}", "listener": each} for n, each in enumerate(OURS)}
     kit = with_policy(
         tmp_path,
@@ -318,10 +318,10 @@ def test_two_gateways_at_one_address_are_told_apart_by_our_listener(tmp_path: Pa
         (OURS[1], "record_route()", "10.0.0.7:5060"),
     ],
 )
-def test_a_caller_behind_a_nat_or_with_another_name_keeps_both(
+def test_nat_address_and_original_from_are_restored_from_route(
     tmp_path: Path, leaves_by: str, change: str, contact: str
 ) -> None:
-    """Nothing but our Route knows of them, or two where the callee knows another listener."""
+    """Only the Route stores them; there are two Routes if the callee uses another listener."""
     kit = with_policy(
         tmp_path,
         f"""
@@ -341,7 +341,7 @@ def test_a_caller_behind_a_nat_or_with_another_name_keeps_both(
     assert bye.message.to_addr.uri == b"sip:alice@example.com"
 
 
-def test_a_caller_has_the_routes_of_his_group(tmp_path: Path) -> None:
+def test_routes_are_selected_by_group_of_caller(tmp_path: Path) -> None:
     body = "assert request.routes('030', group=0)\n"
     body += "request.reply(299 if request.routes('030') else 298)"
     kit = with_policy(tmp_path, body, gateways=TRUNK, routes={"030": ["north"]})
@@ -350,7 +350,7 @@ def test_a_caller_has_the_routes_of_his_group(tmp_path: Path) -> None:
     assert [sent[-1].message.status for sent in found] == [299, 298, 299, 298]
 
 
-def test_a_request_that_cannot_be_relayed_again_goes_to_no_gateway(tmp_path: Path) -> None:
+def test_dropped_request_is_not_sent_to_a_gateway(tmp_path: Path) -> None:
     body = """
         await request.relay([target_for(b'sip:bob@nowhere.example')])
         request.drop()

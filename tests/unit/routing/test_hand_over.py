@@ -1,4 +1,4 @@
-"""A request that needs state is handled by the owner of its Call-ID (R3), wherever it came in."""
+"""Tests that a request needing state is handed to the worker that owns its Call-ID (R3)."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ OURS = ("192.0.2.100:5060", "192.0.2.100:5070")
 
 
 class Elsewhere:
-    """Takes what is handed over; says that it all belongs to another worker, or that none does."""
+    """A fake `hand_over` that records requests; `owns` says whether another worker owns them."""
 
     def __init__(self, world: World, owns: bool = True) -> None:
         self.owns = owns
@@ -36,7 +36,7 @@ def alice() -> Telephone:
 
 
 async def relay_and_go_on(request: Any) -> None:
-    """What must not go on where the request was handed over."""
+    """Relay, then reply. The reply must not be sent if the request was handed over."""
     try:
         outcome = await request.relay()
     except Exception:  # noqa: BLE001 - a careless policy
@@ -86,7 +86,7 @@ async def count_and_answer(request: Any) -> None:
     ],
 )
 @pytest.mark.parametrize("uri", ["REGISTER sip:192.0.2.7", "OPTIONS sip:192.0.2.7"])
-def test_it_ends_here(tmp_path, alice, policy, uri):
+def test_handed_over_request_has_no_local_effects(tmp_path, alice, policy, uri):
     world, changed = World(tmp_path, policy=policy, listeners=OURS), []
     world.worker.features[SqlQueries] = SqlQueries(
         lambda *asked: changed.append(asked), world.counters
@@ -104,7 +104,7 @@ def test_it_ends_here(tmp_path, alice, policy, uri):
     assert not [event for event in world.log.events if event[0] == "error"]
 
 
-def test_the_owner_keeps_it(tmp_path, alice):
+def test_owner_processes_request_itself(tmp_path, alice):
     world = World(tmp_path, policy=relay_and_go_on)
     elsewhere = Elsewhere(world, owns=False)
     sent = world.deliver(alice.request("OPTIONS", "sip:192.0.2.7"), ALICE)
@@ -112,7 +112,7 @@ def test_the_owner_keeps_it(tmp_path, alice):
     assert len(elsewhere.taken) == 1
 
 
-def test_what_is_answered_at_once_stays(tmp_path, alice):
+def test_request_with_immediate_response_is_not_handed_over(tmp_path, alice):
     world = World(tmp_path)
     elsewhere = Elsewhere(world)
     sent = world.deliver(alice.request("OPTIONS", "sip:example.com"), ALICE)
@@ -120,7 +120,7 @@ def test_what_is_answered_at_once_stays(tmp_path, alice):
     assert elsewhere.taken == []
 
 
-def test_a_call_has_come_to_its_owner_already(tmp_path, alice):
+def test_invite_is_not_handed_over_again(tmp_path, alice):
     world = World(tmp_path, policy=relay_and_go_on)
     elsewhere = Elsewhere(world)
     assert world.deliver(alice.request("INVITE", "sip:bob@192.0.2.7"), ALICE)

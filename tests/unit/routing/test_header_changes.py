@@ -1,4 +1,4 @@
-"""What a policy's changes come to when several meet in one header."""
+"""Tests for combining several policy changes to one header."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from proxy.sip.header_ids import CONTACT, CONTENT_TYPE
 from tests.unit.routing.bench import CALLER, request
 
 
-def test_the_value_that_is_given_last_stands_in_the_first_line():
+def test_last_value_set_becomes_first_header_line():
     changes = HeaderChanges(request(headers="Contact: <sip:a>|m: <sip:b>"))
     changes.replace(b"Contact", b"<sip:c>")
     assert (changes.given(CONTACT), changes.final(b"m")) == (b"<sip:c>", [b"<sip:c>"])
@@ -19,14 +19,14 @@ def test_the_value_that_is_given_last_stands_in_the_first_line():
     assert (changes.given(CONTACT), changes.final(b"Contact")) == (b"<sip:d>", [b"<sip:d>"])
 
 
-def test_the_type_that_comes_with_a_body_is_its_type():
+def test_content_type_given_with_body_overrides_added_header():
     changes = HeaderChanges(request())
     changes.add(b"Content-Type", b"text/html")
     changed = change_body(changes.message, changes, b"plain", b"text/plain")
     assert (changed.headers(CONTENT_TYPE), changes.insert()) == ([b"text/plain"], b"")
 
 
-def test_a_contact_that_no_call_can_keep_is_not_kept():
+def test_contact_too_long_for_dialog_record_is_not_stored():
     changes, ours = HeaderChanges(request()), Identity([CALLER], ())
     longest = b"sip:a@b;".ljust(DIALOG_CONTACT_BYTES, b"x")
     for uri, kept in ((longest, longest), (longest + b"x", b"")):
@@ -34,6 +34,6 @@ def test_a_contact_that_no_call_can_keep_is_not_kept():
         assert contact_given(changes, ours) == kept
 
 
-def test_a_large_body_leaves_its_room_to_the_one_that_replaces_it():
+def test_replaced_body_does_not_count_against_size_limit():
     message = with_body(request(), b"a" * 40_000, b"text/plain")
     assert change_body(message, HeaderChanges(message), b"b" * 40_000, b"").body == b"b" * 40_000

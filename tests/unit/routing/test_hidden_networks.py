@@ -1,4 +1,4 @@
-"""A hidden call between two networks: each side sees the address that we have in its own."""
+"""Tests for topology hiding between two networks: each party sees only its local listener."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ LISTENERS = "listeners=10.0.0.5:5060,198.51.100.5:5060=203.0.113.5:5060"
 @pytest.mark.parametrize("before", [[], ["forget"]])
 @pytest.mark.parametrize("dialogs", ["", "dialogs=99"])
 @pytest.mark.parametrize("policy", ["hides", "hides_all", "hides_by_users"])
-def test_each_side_knows_us_by_its_own_network(
+def test_each_party_sees_only_proxy_address_of_its_own_network(
     tmp_path: Path, policy: str, dialogs: str, before: list[str]
 ) -> None:
     flow = Flow(tmp_path)
@@ -55,10 +55,10 @@ def test_each_side_knows_us_by_its_own_network(
         ),
     ],
 )
-def test_who_is_called_through_a_proxy_is_reached_by_it_after_a_change(
+def test_callee_behind_proxy_stays_reachable_after_target_refresh(
     tmp_path: Path, said: str, routes: list[bytes]
 ) -> None:
-    """No record knows it, and the caller's Contact was made before anybody did."""
+    """No dialog record has the route, and the caller's Contact was built before it was known."""
     flow, hers = Flow(tmp_path), [b"<sip:192.0.2.1;lr>", b"<sip:10.0.0.9;lr>"]
     flow.run(["world policy=hides", "phone alice 192.0.2.1:5060", "registered bob 192.0.2.2:5060"])
     flow.run([f'invite alice bob headers="Record-Route: {b",".join(hers).decode()}"'])
@@ -67,7 +67,7 @@ def test_who_is_called_through_a_proxy_is_reached_by_it_after_a_change(
     flow.run([f'dialog bob INVITE contact=sip:bob@10.0.0.2 via="{vias}" headers="{said}"'])
     alice = flow.phones["alice"]
     alice.peer = contact_uri(alice.last("INVITE").headers(CONTACT)[0]).decode()
-    alice.routes = []  # her proxies have taken those away
+    alice.routes = []  # the caller's proxies have removed their Routes
     flow.run(["reply alice 200", "ack bob", "dialog alice INFO"])
     asked = flow.phones["bob"].last("INFO")
     assert (asked.request_uri, asked.values(ROUTE)) == (b"sip:bob@10.0.0.2", routes)
@@ -84,8 +84,8 @@ def hidden_call(folder: Path, world: str) -> Flow:
 
 
 @pytest.mark.parametrize("world", ["hides", "stands_between dialogs=99"])
-def test_nothing_slips_through_in_an_unusual_message(tmp_path: Path, world: str) -> None:
-    """Empty lines before it, bytes behind it, two Contacts, and a Route of the sender's own."""
+def test_unusual_message_leaks_no_topology(tmp_path: Path, world: str) -> None:
+    """The message has leading empty lines, trailing bytes, two Contacts and extra Routes."""
     flow = hidden_call(tmp_path, world)
     alice, bob = flow.phones["alice"], flow.phones["bob"]
     lines = (
@@ -104,12 +104,12 @@ def test_nothing_slips_through_in_an_unusual_message(tmp_path: Path, world: str)
     ("world", "swap"),
     [("hides", "th=2 -> th=1"), ("hides dialogs=99", "192.0.2.100 -> 192.0.2.77")],
 )
-def test_a_contact_that_was_changed_leads_to_nobody(tmp_path: Path, world: str, swap: str) -> None:
+def test_tampered_contact_is_not_routed(tmp_path: Path, world: str, swap: str) -> None:
     flow = hidden_call(tmp_path, world)
     assert not [line for line in flow.run([f'dialog alice INFO swap="{swap}"']) if "bob@" in line]
 
 
-def test_a_refusal_of_ours_moves_nobody(tmp_path: Path) -> None:
+def test_local_rejection_has_no_contact(tmp_path: Path) -> None:
     flow = hidden_call(tmp_path, "stands_between dialogs=99")
     flow.run(['dialog alice INVITE headers="Session-Expires: 1"'])
     refusal = flow.phones["alice"].received[-1]
@@ -117,13 +117,13 @@ def test_a_refusal_of_ours_moves_nobody(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("status", [180, 300])
-def test_nobody_has_moved_before_his_offer_is_taken(tmp_path: Path, status: int) -> None:
+def test_target_refresh_takes_effect_only_on_2xx(tmp_path: Path, status: int) -> None:
     flow = hidden_call(tmp_path, "hides dialogs=99")
     flow.run(["dialog alice INVITE contact=sip:new@192.0.2.9", "forget", f"reply bob {status}"])
     assert flow.run(["dialog bob INFO"])[-1].startswith("alice <- INFO")
 
 
-def test_a_redirection_says_where_to_and_sets_up_no_route(tmp_path: Path) -> None:
+def test_redirect_keeps_its_contact_and_has_no_record_route(tmp_path: Path) -> None:
     flow = hidden_call(tmp_path, "hides")
     flow.run(["registered desk 192.0.2.3:5060 user=bob"])
     flow.run(['invite alice bob headers="Max-Breadth: 8|Record-Route: <sip:192.0.2.1;lr>"'])
@@ -136,7 +136,7 @@ def test_a_redirection_says_where_to_and_sets_up_no_route(tmp_path: Path) -> Non
     )
 
 
-def test_each_line_names_a_call_as_its_receiver_knows_that(tmp_path: Path) -> None:
+def test_each_join_header_is_translated_for_its_receiver(tmp_path: Path) -> None:
     flow = hidden_call(tmp_path, "hides_all dialogs=99")
     alice, bob = flow.phones.values()
     other, call = "other;to-tag=1;from-tag=2", "%s;to-tag=alice1;from-tag=bob"
@@ -145,14 +145,14 @@ def test_each_line_names_a_call_as_its_receiver_knows_that(tmp_path: Path) -> No
     assert alice.last("INVITE").named(b"Join") == [other.encode(), (call % "alice-1").encode()]
 
 
-def test_a_caller_may_have_a_call_id_that_we_have_made(tmp_path: Path) -> None:
+def test_caller_may_reuse_call_id_generated_by_proxy(tmp_path: Path) -> None:
     flow = hidden_call(tmp_path, "hides_all")
     alice, bob = flow.phones.values()
     flow.run([f"invite alice bob call_id={bob.call_id}", "reply bob 200", "ack alice", "bye alice"])
     assert bob.last("BYE").call_id == bob.last("INVITE").call_id != alice.call_id.encode()
 
 
-def test_who_moves_in_the_second_call_under_one_name_is_known_after_a_death(tmp_path: Path) -> None:
+def test_target_refresh_in_second_call_with_same_key_survives_crash(tmp_path: Path) -> None:
     flow = hidden_call(tmp_path, "hides dialogs=99")
     names = 'call_id=alice-1 from="<sip:alice@example.com>;tag=alice1"'
     flow.run([f"invite alice bob {names}", "reply bob 200 tag=second", "ack alice"])
@@ -160,7 +160,7 @@ def test_who_moves_in_the_second_call_under_one_name_is_known_after_a_death(tmp_
     assert flow.run(["dialog bob INFO"])[-1].startswith("alice <- INFO sip:new@")
 
 
-def test_one_tag_is_not_enough_to_name_a_call(tmp_path: Path) -> None:
+def test_replaces_must_match_both_tags(tmp_path: Path) -> None:
     flow = hidden_call(tmp_path, "hides dialogs=99")
     named = "Replaces: alice-1;to-tag=%s;from-tag=alice1"
     for tag in ("guessed", "bob"):
@@ -171,8 +171,8 @@ def test_one_tag_is_not_enough_to_name_a_call(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("first", [0, 26, 123_456])
-def test_numbers_begin_with_1_whichever_a_side_begins_with(tmp_path: Path, first: int) -> None:
-    """RFC 3261 §8.1.1.5 allows 0. Each side gets its answers with its own."""
+def test_b2bua_cseq_starts_at_1_for_any_initial_value(tmp_path: Path, first: int) -> None:
+    """RFC 3261 §8.1.1.5 allows CSeq 0. Each party gets responses with its own CSeq."""
     flow = Flow(tmp_path)
     flow.run(["world policy=stands_between dialogs=99", "phone alice 192.0.2.1:5060"])
     flow.run(["registered bob 192.0.2.2:5060", f"invite alice bob cseq={first}", "reply bob 200"])
@@ -183,8 +183,8 @@ def test_numbers_begin_with_1_whichever_a_side_begins_with(tmp_path: Path, first
 
 
 @pytest.mark.parametrize(("side", "other"), [("alice", "bob"), ("bob", "alice")])
-def test_what_is_too_late_to_have_a_number_is_refused(tmp_path: Path, side, other) -> None:
-    """RFC 3261 §12.2.2: the other side would get one below 0."""
+def test_request_with_cseq_too_low_to_map_is_rejected(tmp_path: Path, side, other) -> None:
+    """The other leg would get a negative CSeq (RFC 3261 §12.2.2)."""
     flow = Flow(tmp_path)
     flow.run(["world policy=stands_between dialogs=99", "phone alice 192.0.2.1:5060"])
     flow.run(["registered bob 192.0.2.2:5060", "invite alice bob cseq=70", "reply bob 200"])

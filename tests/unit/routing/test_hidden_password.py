@@ -1,4 +1,7 @@
-"""Passwords within hidden calls: a phone signs the Contact that it has been shown."""
+"""Tests for digest authentication in topology-hidden calls.
+
+The phone computes its digest over the rewritten Contact that it was given.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +31,7 @@ async def on_request(request):
 
 
 @pytest.mark.parametrize("hides", ["hide()", "hide(user=True)", "stand_between()"])
-def test_who_transfers_shows_his_password(tmp_path: Path, hides: str) -> None:
+def test_transferor_authenticates_in_topology_hidden_call(tmp_path: Path, hides: str) -> None:
     script = tmp_path / "routing.py"
     script.write_text(POLICY.format(hides))
     kit = PolicyKit(script, users={"alice": "pw"}, gateways=CARRIERS)

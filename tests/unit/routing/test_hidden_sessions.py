@@ -1,4 +1,4 @@
-"""Session timers (RFC 4028) of hidden calls: whose they are, and what goes on to the other side."""
+"""Tests for session timers (RFC 4028) with topology hiding and in B2BUA mode."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ SIDES = ("alice", "bob")
 
 
 def calling(folder: Path, world: str, answer: str, offer: str = "") -> Flow:
-    """Alice wants a timer, and has called bob."""
+    """Set up a call from Alice, who requests a session timer, to Bob."""
     flow = Flow(folder)
     flow.run([f"world {world}"])
     flow.run(["registered alice 192.0.2.1:5060", "registered bob 192.0.2.2:5060"])
@@ -48,8 +48,8 @@ def calling(folder: Path, world: str, answer: str, offer: str = "") -> Flow:
         *("policy=hides_all dialogs=99", "policy=stands_between"),
     ],
 )
-def test_sides_that_have_one_session_agree_on_it(tmp_path, world):
-    """Each has one of its own with us only if we stand between, and a record says so."""
+def test_session_timer_is_end_to_end_without_b2bua(tmp_path, world):
+    """Each leg has its own session timer only in B2BUA mode with dialog tracking."""
     answer = "Require: timer|Session-Expires: 600;refresher=uac"
     flow = calling(tmp_path, world, answer)
     asked, answered = flow.phones["bob"].last("INVITE"), flow.phones["alice"].final_response()
@@ -70,19 +70,19 @@ def test_sides_that_have_one_session_agree_on_it(tmp_path, world):
         ("", "bob <- UPDATE"),
     ],
 )
-def test_an_update_that_says_more_than_that_its_sender_is_there_goes_on(tmp_path, more, told):
+def test_update_that_is_more_than_a_refresh_is_forwarded(tmp_path, more, told):
     flow = calling(tmp_path, "policy=stands_between dialogs=99", "")
     assert flow.run([f"dialog alice UPDATE {more}"])[-1].startswith(told)
 
 
-def test_no_session_is_refreshed_in_a_call_that_is_over(tmp_path):
-    """Its sender may have missed the BYE."""
+def test_refresh_in_ended_call_gets_481(tmp_path):
+    """The sender may have missed the BYE."""
     flow = calling(tmp_path, "policy=stands_between dialogs=99", "")
     flow.run(["end alice-2", "sweep"])
     assert flow.run([f'dialog alice UPDATE headers="{ASKS}"'])[-1].startswith("alice <- 481")
 
 
-def test_other_requests_have_nothing_to_do_with_a_session(tmp_path):
+def test_other_requests_do_not_affect_session_timer(tmp_path):
     answer = "Session-Expires: 600;refresher=uac"
     flow = calling(tmp_path, "policy=stands_between dialogs=99", answer)
     flow.run(["dialog alice INFO", "reply bob 200 INFO"])
@@ -94,7 +94,7 @@ def test_other_requests_have_nothing_to_do_with_a_session(tmp_path):
 @pytest.mark.parametrize(
     ("allow", "method"), [("", "INVITE"), ("Allow: INVITE, UPDATE|", "UPDATE")]
 )
-def test_a_refresh_of_ours_leaves_the_session_as_it_is(tmp_path, allow, method):
+def test_refresh_by_proxy_does_not_change_session(tmp_path, allow, method):
     answer = f"{allow}Session-Expires: 600;refresher=uac"
     flow = calling(tmp_path, "policy=stands_between dialogs=99", answer, "body=v=0")
     flow.run(["wait 301", "sweep"])
@@ -110,7 +110,8 @@ def test_a_refresh_of_ours_leaves_the_session_as_it_is(tmp_path, allow, method):
     ("headers", "method"),
     [
         ("Session-Expires: 600|Supported: timer", b""),
-        ("Session-Expires: 600|Supported: 100rel", b"INVITE"),  # a proxy wants it for him
+        # a proxy has requested the timer for the UAC
+        ("Session-Expires: 600|Supported: 100rel", b"INVITE"),
         ("Session-Expires: 600;refresher=uas|Supported: timer", b"INVITE"),
         ("Session-Expires: 600; Refresher=uas|Supported: TIMER|Allow: ACK, BYE, UPDATE", b"UPDATE"),
         ("Session-Expires: 600 ;refresher=uac|Supported: Timer", b""),
@@ -120,21 +121,21 @@ def test_a_refresh_of_ours_leaves_the_session_as_it_is(tmp_path, allow, method):
         ("Supported: timer", None),
     ],
 )
-def test_who_refreshes_the_session_of_who_asks(headers, method):
+def test_refresher_is_chosen_from_request(headers, method):
     timer = wanted(request(headers=headers), b"uas")
     assert (None if timer is None else timer.method) == method
 
 
 @pytest.mark.parametrize(("refresher", "method"), [(b"uas", b""), (b"uac", b"INVITE")])
-def test_who_answers_need_not_say_that_he_knows_timers(refresher, method):
-    """RFC 4028 §9: he says who refreshes, and we are the caller to him."""
+def test_response_may_set_refresher_without_supported_timer(refresher, method):
+    """The UAS names the refresher, and the proxy is its UAC (RFC 4028 §9)."""
     line = b"Session-Expires: 600;refresher=%b\r\n" % refresher
     timer = wanted(response(200, routes=line), b"uac")
     assert timer is not None
     assert timer.method == method
 
 
-def test_an_update_that_only_refreshes_moves_its_sender(tmp_path):
+def test_refresh_only_update_is_a_target_refresh(tmp_path):
     flow = calling(tmp_path, "policy=stands_between dialogs=99", "")
     flow.run([f'dialog alice UPDATE contact=sip:alice@192.0.2.1:5062 headers="{ASKS}"'])
     assert flow.run(["dialog bob INFO"])[-1].startswith("192.0.2.1:5062 <- INFO")
@@ -143,7 +144,7 @@ def test_an_update_that_only_refreshes_moves_its_sender(tmp_path):
     assert "caller_cseq=70 " in flow.run(["records"])[1]
 
 
-def test_each_side_is_reminded_of_its_own_session(tmp_path):
+def test_each_leg_gets_its_own_session_expires(tmp_path):
     flow = calling(tmp_path, "policy=stands_between dialogs=99", "Session-Expires: 900")
     flow.run(["show Session-Expires"])
     assert flow.run(["dialog bob UPDATE"])[-1].endswith(": 600;refresher=uas")
@@ -155,8 +156,8 @@ def test_each_side_is_reminded_of_its_own_session(tmp_path):
 
 
 @pytest.mark.parametrize(("asker", "other"), [("alice", "bob"), ("bob", "alice")])
-def test_our_own_answer_has_the_contact_of_the_other_side(tmp_path, asker, other):
-    """It is a target refresh for who asks."""
+def test_local_200_to_update_has_contact_of_other_party(tmp_path, asker, other):
+    """The response is a target refresh for the sender of the UPDATE."""
     flow = Flow(tmp_path)
     one, two = "192.0.2.100:5060", "192.0.2.100:5070"
     flow.run([f"world policy=stands_with_users dialogs=99 listeners={one},{two}"])
@@ -169,7 +170,7 @@ def test_our_own_answer_has_the_contact_of_the_other_side(tmp_path, asker, other
     assert other.encode() in known[0]
 
 
-def test_nobody_hears_how_short_a_session_of_the_other_side_may_be():
+def test_timer_headers_are_removed_between_legs():
     asked = request(headers="x: 600|Session-Expires: 600|Min-SE: 90|Require: timer|Require: timer")
     assert list(without_timer(asked).values()) == [None] * 5
 
@@ -177,11 +178,11 @@ def test_nobody_hears_how_short_a_session_of_the_other_side_may_be():
 @pytest.mark.parametrize(
     ("value", "left"), [("timer", None), ("path, Timer, 100rel", b"path, 100rel")]
 )
-def test_what_else_somebody_supports_is_still_said(value, left):
+def test_other_supported_options_are_kept(value, left):
     assert list(without_timer(request(headers=f"Supported: {value}")).values()) == [left]
 
 
-def test_who_moves_behind_a_nat_is_reached_there_although_the_worker_dies(tmp_path):
+def test_target_refresh_behind_nat_survives_worker_crash(tmp_path):
     flow = Flow(tmp_path)
     flow.run(["world policy=hides dialogs=99", "phone alice 203.0.113.8:5062"])
     flow.run(["registered bob 192.0.2.2:5060", "invite alice bob contact=sip:alice@10.0.0.9:5060"])
@@ -191,7 +192,7 @@ def test_who_moves_behind_a_nat_is_reached_there_although_the_worker_dies(tmp_pa
 
 
 def refreshing(folder: Path, world: str, side: str, allow: str = "") -> Flow:
-    """One side has got a request of ours that refreshes its session, or only pings it."""
+    """Set up a call in which `side` has a pending session refresh or ping from the proxy."""
     flow = Flow(folder)
     flow.run([f"world policy={world} dialogs=99"])
     flow.run(["registered alice 192.0.2.1:5060", "registered bob 192.0.2.2:5060"])
@@ -215,8 +216,8 @@ def refreshing(folder: Path, world: str, side: str, allow: str = "") -> Flow:
         ("stands_between", "UPDATE", "wait 0"),
     ],
 )
-def test_who_answers_a_refresh_of_ours_may_move(tmp_path, side, world, method, before):
-    """RFC 3261 §12.2.1.2: the ACK goes to his new Contact, and all that follows."""
+def test_2xx_to_proxy_refresh_updates_remote_target(tmp_path, side, world, method, before):
+    """The ACK and all later requests go to the new Contact (RFC 3261 §12.2.1.2)."""
     flow = refreshing(tmp_path, world, side, "Allow: UPDATE|" * (method == "UPDATE"))
     number = flow.phones[side].last(method).cseq
     answer = f"reply {side} 200 {method} contact=sip:new@192.0.2.9"
@@ -235,7 +236,7 @@ def test_who_answers_a_refresh_of_ours_may_move(tmp_path, side, world, method, b
         ("forget", '200 contact=sip:new@192.0.2.9 swap="z9hG4bK -> z9hG4bK0"'),
     ],
 )
-def test_a_refusal_a_private_place_or_a_foreign_branch_moves_nobody(tmp_path, before, answer):
+def test_failure_private_contact_or_foreign_branch_keeps_remote_target(tmp_path, before, answer):
     flow = refreshing(tmp_path, "watched", "bob")
     sent = flow.run([before, f"reply bob {answer}", "end alice-2", "sweep"])
     assert [line.split()[2:4] for line in sent if line.startswith("bob")] == [
@@ -243,7 +244,7 @@ def test_a_refusal_a_private_place_or_a_foreign_branch_moves_nobody(tmp_path, be
     ]
 
 
-def test_an_answer_that_comes_again_undoes_no_later_move(tmp_path):
+def test_retransmitted_2xx_does_not_undo_later_target_refresh(tmp_path):
     flow = refreshing(tmp_path, "stands_between", "bob")
     flow.run(["reply bob 200 contact=sip:old@192.0.2.9"])
     flow.run([f'dialog bob UPDATE contact=sip:new@192.0.2.2:5060 headers="{ASKS}"'])
@@ -252,16 +253,16 @@ def test_an_answer_that_comes_again_undoes_no_later_move(tmp_path):
 
 
 @pytest.mark.parametrize(("said", "seconds"), [(100, 100), (0, 90)])
-def test_who_answers_a_refresh_of_ours_may_shorten_his_session(tmp_path, said, seconds):
-    """To no less than 90 seconds (RFC 4028 §9), or he would get a request at each sweep."""
+def test_2xx_to_proxy_refresh_may_shorten_session_interval(tmp_path, said, seconds):
+    """The minimum is 90 seconds (RFC 4028 §9); otherwise every sweep would send a refresh."""
     flow = refreshing(tmp_path, "stands_between", "bob")
     flow.run([f'reply bob 200 headers="Session-Expires: {said};refresher=uac"'])
     assert flow.run(["show Session-Expires", f"wait {seconds // 2 - 1}", "sweep"])[1:] == []
     assert flow.run(["wait 1", "sweep"])[-1].endswith(f"Session-Expires: {seconds};refresher=uac")
 
 
-def test_a_session_without_end_costs_no_call(tmp_path):
-    """It lasts an hour, as a malformed Expires says (RFC 3261 §20.19)."""
+def test_huge_session_expires_does_not_break_call(tmp_path):
+    """It is treated as one hour, like a malformed Expires (RFC 3261 §20.19)."""
     endless = "Session-Expires: " + "9" * 5_000
     flow = calling(tmp_path, "policy=stands_between dialogs=99", endless)
     sent = flow.run(["show Session-Expires", f'dialog alice UPDATE headers="{endless}"'])
@@ -269,7 +270,7 @@ def test_a_session_without_end_costs_no_call(tmp_path):
 
 
 @pytest.mark.parametrize("dialogs", ["", "dialogs=99"])
-def test_proxies_on_both_sides_stay_in_the_way_through_each_refresh(tmp_path, dialogs):
+def test_proxies_on_both_legs_stay_in_route_set_after_refresh(tmp_path, dialogs):
     flow = Flow(tmp_path)
     flow.run([f"world policy=hides {dialogs}", "phone alice 192.0.2.1:5060"])
     flow.run(["registered bob 192.0.2.2:5060"])
@@ -283,14 +284,14 @@ def test_proxies_on_both_sides_stay_in_the_way_through_each_refresh(tmp_path, di
     asked, answer = bob.last("INVITE"), alice.final_response()
     assert (asked.via_count, asked.has(RECORD_ROUTE)) == (1, False)
     assert (answer.values(VIA)[1:], answer.values(RECORD_ROUTE)) == (vias, hers)
-    alice.routes = bob.routes = []  # their proxies have taken those away
+    alice.routes = bob.routes = []  # their proxies have removed their Routes
     for asker, other, routes in ((alice, bob, his), (bob, alice, hers), (alice, bob, his)):
         flow.run([f"dialog {asker.name} UPDATE", f"reply {other.name} 200 UPDATE"])
         assert other.last("UPDATE").values(ROUTE) == routes
         other.peer = contact_uri(other.last("UPDATE").header(CONTACT)).decode()
 
 
-def test_a_policy_may_try_an_offer_twice_and_answer_with_a_contact_of_its_own(tmp_path):
+def test_policy_may_retry_reinvite_and_reply_with_own_contact(tmp_path):
     async def policy(call) -> None:
         if call.in_dialog and call.method == "INVITE":
             await call.relay()
@@ -308,7 +309,7 @@ def test_a_policy_may_try_an_offer_twice_and_answer_with_a_contact_of_its_own(tm
     assert flow.phones["alice"].received[-1].headers(CONTACT) == [b"<sip:own@192.0.2.100>"]
 
 
-def test_who_is_joined_with_a_plain_call_keeps_her_session_to_herself(tmp_path):
+def test_session_timer_stays_on_b2bua_leg_bridged_to_plain_call(tmp_path):
     flow = calling(tmp_path, "policy=stands_before_bob dialogs=99", "Session-Expires: 900")
     said = 'body=media headers="Content-Type: application/sdp|Supported: timer|Session-Expires: %s"'
     alice, hers = flow.phones["alice"], [b"600;refresher=uas"]
@@ -325,7 +326,7 @@ def test_who_is_joined_with_a_plain_call_keeps_her_session_to_herself(tmp_path):
     assert not flow.phones["carol"].received[-1].has(SESSION_EXPIRES)
 
 
-def test_a_callee_who_is_moved_is_reminded_of_his_own_session(tmp_path):
+def test_transferred_callee_keeps_its_own_session_expires(tmp_path):
     flow = calling(tmp_path, "policy=stands_before_bob dialogs=99", "Session-Expires: 900")
     flow.run(["registered carol 192.0.2.3:5060"])
     flow.run(['dialog alice REFER headers="Refer-To: <sip:carol@example.com>"', "wait 0"])
@@ -336,7 +337,7 @@ def test_a_callee_who_is_moved_is_reminded_of_his_own_session(tmp_path):
     assert flow.phones["bob"].last("UPDATE").headers(SESSION_EXPIRES) == [b"800;refresher=uas"]
 
 
-def test_a_call_that_comes_back_may_keep_the_call_id_that_we_have_given_it(tmp_path):
+def test_spiralled_call_may_keep_call_id_generated_by_proxy(tmp_path):
     async def policy(call) -> None:
         call.hide(call_id=call.uri.user == b"bob")
         await relay_all(call)
@@ -353,8 +354,8 @@ def test_a_call_that_comes_back_may_keep_the_call_id_that_we_have_given_it(tmp_p
 
 
 @pytest.mark.parametrize("size", [0, DIALOG_SDP_BYTES, DIALOG_SDP_BYTES + 1])
-def test_what_a_side_was_told_last_is_kept_for_refreshes_if_there_is_room(tmp_path, size):
-    """A longer one leaves none: the one before it does not hold any more."""
+def test_last_sdp_sent_is_stored_for_refresh_if_it_fits(tmp_path, size):
+    """An oversized SDP clears the stored one, which is no longer valid."""
     flow = calling(tmp_path, "policy=stands_between dialogs=99", "", "body=v=0")
     call = flow.world.worker.dialogs.open(b"alice-2\0alice2")
     note_told(call, End(call.key, call.did, b"bob", False), b"x" * size)

@@ -1,4 +1,4 @@
-"""What hidden calls carry: texts that only we read, and Call-IDs that stay with their worker."""
+"""Tests for topology hiding tokens: encrypted values, rewritten Call-IDs and tags."""
 
 from functools import partial
 
@@ -28,7 +28,7 @@ SIGNER = Signer(b"a secret of some length")
 OTHER = Signer(b"another secret of such a length")
 
 
-def test_only_who_has_sealed_a_text_reads_it():
+def test_token_decrypts_only_with_same_secret_and_context():
     texts = [b"SIP/2.0/UDP 10.0.0.1:5060;branch=z9hG4bK-1;rport=5060", b"", b"<sip:10.0.0.9;lr>"]
     text = sealed(SIGNER, b"branch", texts, packs=True)
     assert b"10.0.0" not in text
@@ -38,7 +38,7 @@ def test_only_who_has_sealed_a_text_reads_it():
     assert opened(OTHER, b"branch", text, packs=True) == []
     for at in range(len(text)):
         changed = text[:at] + (b"A" if text[at : at + 1] != b"A" else b"B") + text[at + 1 :]
-        # the last letter has bits that say nothing
+        # the last character has unused bits
         assert opened(SIGNER, b"branch", changed, packs=True) in ([], texts)
 
 
@@ -51,7 +51,7 @@ def test_only_who_has_sealed_a_text_reads_it():
         bytes(range(1, 256)),
     ],
 )
-def test_a_text_is_the_same_to_who_has_not_sealed_it(text):
+def test_token_is_decrypted_by_another_signer_with_same_secret(text):
     for packs in (False, True):
         there = Signer(b"a secret of some length")
         made = sealed(SIGNER, b"branch", [text, b""], packs)
@@ -59,11 +59,11 @@ def test_a_text_is_the_same_to_who_has_not_sealed_it(text):
 
 
 @pytest.mark.parametrize("text", [b"", b"A", b"====", b"\xff\xfe", b"not sealed by anybody"])
-def test_nonsense_is_no_text(text):
+def test_invalid_token_decrypts_to_nothing(text):
     assert opened(SIGNER, b"", text) == []
 
 
-def test_a_call_keeps_its_worker_under_either_call_id():
+def test_rewritten_call_id_maps_to_same_worker():
     for number in range(300):
         own = b"%d-1a2b3c@192.168.1.%d" % (number * 7919, number % 256)
         shown = call_id_shown(SIGNER, b"PBX", own, b"tag")
@@ -75,7 +75,7 @@ def test_a_call_keeps_its_worker_under_either_call_id():
         assert call_id_shown(SIGNER, b"PBX", own, b"other") != shown
 
 
-def test_a_call_id_without_room_for_another_stays():
+def test_call_id_too_long_to_rewrite_is_unchanged():
     assert call_id_shown(SIGNER, b"th", b"x" * 100, b"tag") != b"x" * 100
     long = bytes(range(48, 58)) * 25
     shown = call_id_shown(SIGNER, b"th", long, b"tag")
@@ -85,14 +85,14 @@ def test_a_call_id_without_room_for_another_stays():
     assert call_id_shown(SIGNER, b"", long, b"tag") == long
 
 
-def test_no_call_id_of_ours_is_too_long_whatever_its_prefix():
+def test_rewritten_call_id_never_exceeds_255_bytes():
     own = b"x" * 150
     shown = [call_id_shown(SIGNER, b"p." + b"x" * size, own, b"tag") for size in range(31)]
     assert max(map(len, shown)) == 255
     assert {call_id_meant(SIGNER, each) for each in shown} == {own}
 
 
-def test_a_tag_says_whose_it_is_and_in_which_call():
+def test_rewritten_tag_encodes_party_and_dialog_id():
     for did, side in ((b"1", TO_CALLER), (b"1", TO_CALLEE), (b"2", TO_CALLEE)):
         hidden = Hidden(b"tb", b"", b"<sip:h;lr;did=%b>" % did)
         party = party_of(SIGNER, tag_shown(SIGNER, hidden, side, b"same"))
@@ -100,7 +100,7 @@ def test_a_tag_says_whose_it_is_and_in_which_call():
         assert tag_shown(SIGNER, hidden, side, b"") == b""
 
 
-def test_a_tag_without_room_for_another_is_refused():
+def test_tag_too_long_to_rewrite_is_rejected():
     hidden = Hidden(b"tb", b"", b"<sip:h;lr;did=1>")
     shown = []
     with pytest.raises(BadMessage, match="too long"):
@@ -108,7 +108,7 @@ def test_a_tag_without_room_for_another_is_refused():
     assert len(shown[-1]) == 255
 
 
-def test_a_tag_that_stands_there_twice_is_shown_twice():
+def test_duplicate_tag_parameters_are_both_rewritten():
     lines = ["SIP/2.0 491 Request Pending", "Via: SIP/2.0/UDP 192.0.2.1;branch=z9hG4bK1"]
     lines += ["From: <sip:a@b>;tag=1", 'To: "->" <sip:c@d;tag=x>;tag=2;tag=2']
     lines += ["Call-ID: 1", "CSeq: 1 INVITE"]
@@ -117,8 +117,8 @@ def test_a_tag_that_stands_there_twice_is_shown_twice():
     assert list(changes.values()) == [b'"->" <sip:c@d;tag=x>;tag=ours;tag=ours']
 
 
-def test_a_call_is_named_in_any_case():
-    """A Replaces is for who has the tag in `to-tag`, and knows the other one by a tag of ours."""
+def test_replaces_parameters_are_case_insensitive():
+    """The receiver of a Replaces owns `to-tag` and knows the other party by a rewritten tag."""
     name = b"call;To-Tag=own;FROM-tag=other"
     assert parts_of_name(name) == (b"call", b"own", b"other")
     assert replaced_tag(request(headers="Replaces: call;From-Tag=other;To-Tag=own")) == b"own"
@@ -129,7 +129,7 @@ def test_a_call_is_named_in_any_case():
     assert call_shown(SIGNER, Hidden(b"t", b"th"), True, name) == name.replace(b"call", known)
 
 
-def test_what_has_been_shown_is_not_kept_for_ever():
+def test_cache_of_rewritten_values_is_limited():
     signer, hidden = Signer(b"a secret of some length"), Hidden(b"b", ours=b"<sip:h;lr;did=1>")
     for show in (
         partial(tag_shown, signer, hidden, TO_CALLER),

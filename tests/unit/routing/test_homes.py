@@ -1,4 +1,4 @@
-"""Phones that another home of the cluster reaches, by one way that is signed for each call."""
+"""Tests for reaching phones through their home node, with a Route signed for each call."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ def looked_up(folder: Path, bindings: list[Binding]) -> list[Target]:
 
 
 def phones(folder: Path, *registered: tuple[int, int]) -> list[Target]:
-    """Contacts by the node at which each has registered, and how much it is wanted."""
+    """Return targets for bindings given as (registering node, q value) pairs."""
     bindings = []
     for number, (origin, q) in enumerate(registered):
         binding = Binding(b"sip:bob@10.0.0.%d" % number)
@@ -61,7 +61,7 @@ def phones(folder: Path, *registered: tuple[int, int]) -> list[Target]:
     return looked_up(folder, bindings)
 
 
-def test_the_phones_of_a_home_are_called_by_one_way_that_is_as_wanted_as_the_best_of_them(tmp_path):
+def test_contacts_of_one_home_node_share_one_branch_with_highest_q(tmp_path):
     asked: Any = SimpleNamespace(message=invite(), from_home=False)
     found = phones(tmp_path, (1, 700), (2, 900), (3, 500), (2, 100))
     here = homes(BERLIN, {2: MUNICH, 3: MUNICH})
@@ -75,10 +75,10 @@ def test_the_phones_of_a_home_are_called_by_one_way_that_is_as_wanted_as_the_bes
     assert here.select_contacts(asked, CALLED, found) == [near], "it never goes back"
 
 
-def test_a_phone_of_another_home_is_no_more_wanted_than_it_is_there(tmp_path):
+def test_remote_contact_keeps_its_lowered_priority(tmp_path):
     asked: Any = SimpleNamespace(message=invite(), from_home=False)
     binding = Binding(b"sip:bob@10.0.0.1")
-    binding.origin, binding.silent = 2, True  # it answers no pings
+    binding.origin, binding.silent = 2, True  # it does not respond to pings
     here, (phone,) = homes(BERLIN, {2: MUNICH}), looked_up(tmp_path, [binding])
     assert here.select_contacts(asked, CALLED, [phone])[0].q < 0
     assert here.towards(invite(), CALLED, phone) is None, "it has not slept"
@@ -86,7 +86,7 @@ def test_a_phone_of_another_home_is_no_more_wanted_than_it_is_there(tmp_path):
     assert here.towards(invite(), CALLED, phone).q == phone.q
 
 
-def test_a_home_knows_its_sisters_by_their_signature_for_this_very_call(tmp_path):
+def test_home_node_accepts_peer_route_signed_for_this_call_only(tmp_path):
     asked: Any = SimpleNamespace(message=invite(), from_home=False)
     (away,) = homes(BERLIN, {2: MUNICH}).select_contacts(asked, CALLED, phones(tmp_path, (2, 1)))
     munich = homes(MUNICH, {1: BERLIN})
@@ -107,14 +107,14 @@ def test_a_home_knows_its_sisters_by_their_signature_for_this_very_call(tmp_path
         (b"sip:bob@192.0.2.7", b"", False),
     ],
 )
-def test_a_phone_is_private_where_it_is_reached_by_tls(tmp_path, uri, received, private):
+def test_phone_reached_over_tls_is_private(tmp_path, uri, received, private):
     binding = Binding(uri)
     binding.received = received
     (found,) = looked_up(tmp_path, [binding])
     assert is_private(found) == private
 
 
-def test_a_phone_that_another_home_reaches_is_there(tmp_path):
+def test_phone_connected_to_another_home_node_counts_as_reachable(tmp_path):
     found = []
     for origin in (2, 9):
         binding = Binding(b"sip:bob@10.0.0.7")
@@ -130,7 +130,7 @@ def test_a_phone_that_another_home_reaches_is_there(tmp_path):
 
 
 @pytest.mark.parametrize(("method", "count"), [("INVITE", 1), ("OPTIONS", 0)])
-def test_a_sleeper_without_a_connection_is_there_for_what_wakes_him(tmp_path, method, count):
+def test_disconnected_push_phone_is_reachable_for_methods_that_wake_it(tmp_path, method, count):
     binding = Binding(b"sip:bob@10.0.0.7")
     binding.received = b"203.0.113.7:1;transport=tcp;flow=5"
     (phone,) = looked_up(tmp_path, [binding])
@@ -144,7 +144,7 @@ def test_a_sleeper_without_a_connection_is_there_for_what_wakes_him(tmp_path, me
 
 
 async def refusing(request) -> None:
-    """The policy of a home that nobody outside may call."""
+    """A home node policy that saves registrations and rejects everything else."""
     if request.method == "REGISTER":
         request.save()
     else:
@@ -152,12 +152,12 @@ async def refusing(request) -> None:
 
 
 async def telling(request) -> None:
-    """A policy that sends a message of its own."""
+    """A policy that sends a MESSAGE of its own."""
     await request.send_request("MESSAGE", "sip:bob@example.com", body="Hello")
 
 
 def two_homes(folder_of_all: Path, policy=None, **more: Any) -> tuple[World, World, Telephone]:
-    """Berlin with this policy, and Munich, where bob has registered."""
+    """Return node Berlin running `policy`, node Munich, and bob's phone registered at Munich."""
     nodes = []
     for number, (own, script) in enumerate(((BERLIN, policy), (MUNICH, refusing)), 1):
         folder = folder_of_all / str(number)
@@ -177,7 +177,7 @@ def two_homes(folder_of_all: Path, policy=None, **more: Any) -> tuple[World, Wor
     return berlin, munich, bob
 
 
-def test_a_message_of_our_own_goes_by_the_other_home_as_well(tmp_path):
+def test_locally_generated_message_is_routed_via_home_node(tmp_path):
     berlin, munich, bob = two_homes(tmp_path, telling)
     alice = Telephone("alice", address(PLACES["alice"]))
     (message,) = berlin.deliver(alice.request("OPTIONS", "sip:example.com"), alice.at)
@@ -186,7 +186,7 @@ def test_a_message_of_our_own_goes_by_the_other_home_as_well(tmp_path):
     assert (there.to, there.message.body, there.header("Record-Route")) == (bob.at, b"Hello", None)
 
 
-def test_a_message_of_our_own_is_another_transaction_for_each_home(tmp_path):
+def test_locally_generated_message_has_one_branch_per_home_node(tmp_path):
     berlin, _, _ = two_homes(tmp_path, telling)
     berlin.worker.features[Homes].others[3] = b"203.0.113.1:5060"
     payload, stamp = berlin.location.snapshot(b"bob@example.com")
@@ -198,7 +198,7 @@ def test_a_message_of_our_own_is_another_transaction_for_each_home(tmp_path):
     assert len({one.to for one in sent}) == len({one.message.branch for one in sent}) == 2
 
 
-def test_a_home_that_is_silent_costs_two_seconds(tmp_path):
+def test_unresponsive_home_node_times_out_after_two_seconds(tmp_path):
     berlin, _, _ = two_homes(tmp_path)
     alice = Telephone("alice", address(PLACES["alice"]))
     berlin.deliver(alice.request("INVITE", "sip:bob@example.com"), alice.at)
@@ -206,8 +206,8 @@ def test_a_home_that_is_silent_costs_two_seconds(tmp_path):
     assert told == [[], ["408 Request Timeout"]]
 
 
-def test_a_message_may_take_its_time_there(tmp_path):
-    """No 100 says that the home lives, as it does for a call."""
+def test_message_via_home_node_has_no_short_timeout(tmp_path):
+    """Unlike an INVITE, a MESSAGE gets no 100 that would show the home node is up."""
     berlin, _, _ = two_homes(tmp_path)
     alice = Telephone("alice", address(PLACES["alice"]))
     (sent,) = berlin.deliver(alice.request("MESSAGE", "sip:bob@example.com"), alice.at)
@@ -216,7 +216,7 @@ def test_a_message_may_take_its_time_there(tmp_path):
     assert [str(one) for one in answers] == ["192.0.2.9:5060 200 Read"]
 
 
-def test_a_call_comes_by_the_other_home_which_does_not_decide_again(tmp_path):
+def test_home_node_forwards_call_from_peer_without_running_policy(tmp_path):
     berlin, munich, bob = two_homes(tmp_path, dialogs=DialogSettings(enabled=True, capacity=16))
     alice = Telephone("alice", address(PLACES["alice"]))
     (invite,) = berlin.deliver(alice.request("INVITE", "sip:bob@example.com"), alice.at)[1:]
@@ -236,7 +236,7 @@ def test_a_call_comes_by_the_other_home_which_does_not_decide_again(tmp_path):
     assert stranger[-1].message.status == 403
 
 
-def test_who_cancels_after_a_death_reaches_the_other_home(tmp_path):
+def test_cancel_after_crash_reaches_home_node(tmp_path):
     alice = Telephone("alice", address(PLACES["alice"]))
     sent = []
     for folder in ("before", "after"):
@@ -249,7 +249,7 @@ def test_who_cancels_after_a_death_reaches_the_other_home(tmp_path):
     assert cancel.message.branch == invite.message.branch
 
 
-def test_a_phone_that_wakes_up_at_another_home_rings_there_and_no_other(tmp_path):
+def test_only_pushed_phone_rings_after_waking_at_another_home_node(tmp_path):
     berlin, munich, _ = two_homes(tmp_path)
     for number, node in enumerate((berlin, munich)):
         worker, table = node.worker, LocationTable.create(str(tmp_path / f"kept{number}"), 9)

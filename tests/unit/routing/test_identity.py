@@ -1,4 +1,4 @@
-"""What is ours, and by which of our listeners to leave."""
+"""Tests for recognising local URIs and for choosing the outgoing listener."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def identity(*listeners: str) -> Identity:
         ("sip:bob@www.example.com", False),
         ("sip:192.0.2.100", True),
         ("sip:192.0.2.100:5061", False),
-        ("sip:198.51.100.1", False),  # the default port, which is not ours there
+        ("sip:198.51.100.1", False),  # the default port, where that address has no listener
         ("sip:198.51.100.1:5080", True),
         ("sip:[2001:db8::100]", True),
         ("sip:[2001:DB8::100]:5060", True),
@@ -41,20 +41,20 @@ def test_is_ours(uri, ours):
     assert identity().is_ours(parse_uri(uri.encode())) is ours
 
 
-def test_a_domain_is_ours_at_the_usual_port_and_its_name_at_any():
+def test_domain_is_local_at_default_port_and_named_at_any_port():
     one = identity("198.51.100.1:5080")
     uris = [parse_uri(b"sip:bob@example.com:%d" % port) for port in (5060, 5070)]
     assert [one.is_ours(uri) for uri in uris] == [True, False]
     assert all(map(one.names_us, uris))
 
 
-def test_the_machine_s_own_name_is_ours():
+def test_own_host_name_is_local():
     one = Identity([address(each) for each in LISTENERS], (b"example.com",), hosts=[b"sip1"])
     found = {port: one.is_ours(parse_uri(b"sip:sip1" + port)) for port in (b"", b":5080", b":5070")}
     assert found == {b"": True, b":5080": True, b":5070": False}
 
 
-def test_what_was_ours_is_so_no_longer_once_the_domains_have_changed():
+def test_local_uri_cache_is_cleared_when_domains_change():
     one, uri = identity(), parse_uri(b"sip:example.org")
     one.domains.replace([[b"example.org", None, None]])
     assert one.known(uri.raw) is None
@@ -64,7 +64,7 @@ def test_what_was_ours_is_so_no_longer_once_the_domains_have_changed():
     assert one.known(uri.raw) is None
 
 
-def test_strangers_cannot_have_much_remembered():
+def test_local_uri_cache_is_limited():
     one, uris = identity(), [b"sip:example.com;n=%d" % number for number in range(65)]
     uris.append(b"sip:example.com;" + b"x" * 128)
     for uri in uris:
@@ -77,7 +77,7 @@ def test_strangers_cannot_have_much_remembered():
     [
         ("203.0.113.1:5060", 0, 0),
         ("203.0.113.1:5060", 2, 2),
-        ("203.0.113.1:5060", 1, 0),  # the preferred one speaks IPv6: the first that does not
+        ("203.0.113.1:5060", 1, 0),  # the preferred listener is IPv6, so the first IPv4 one is used
         ("[2001:db8::9]:5060", 1, 1),
         ("[2001:db8::9]:5060", 2, 1),
     ],
@@ -86,13 +86,13 @@ def test_listener_towards(to, preferred, listener):
     assert identity().listener_towards(address(to), preferred) == listener
 
 
-def test_no_listener_of_a_family():
+def test_no_listener_for_address_family_or_transport():
     assert identity("192.0.2.100:5060").listener_towards(address("[2001:db8::9]:5060"), 0) == -1
     assert identity("[2001:db8::100]:5060").listener_towards(address("192.0.2.9:5060"), 0) == -1
     assert identity().listener_towards(address_by(address("192.0.2.9:5060"), TLS), 0) == -1
 
 
-def test_via_and_route_are_ready_to_be_put_in():
+def test_via_and_route_prefixes_are_prebuilt():
     one = identity()
     assert one.vias[1] == b"Via: SIP/2.0/UDP [2001:db8::100]:5060;branch="
     assert one.routes[2] == b"<sip:198.51.100.1:5080;lr"
@@ -102,13 +102,13 @@ def test_via_and_route_are_ready_to_be_put_in():
     ("leading", "preferred", "listener"),
     [(0, 0, 0), (0b011, 0, 0), (0b110, 0, 2), (0b010, 0, 1), (0b101, 1, 0)],
 )
-def test_the_listener_that_leads_there(leading, preferred, listener):
+def test_listener_with_route_to_destination_is_chosen(leading, preferred, listener):
     here = [address(one) for one in ("192.0.2.1:5060", "198.51.100.1:5070", "198.51.100.1:5060")]
     ours = Identity(here, (), (), here, lambda _: leading)
     assert ours.listener_for(address("203.0.113.9:5060"), preferred) == listener
 
 
-def test_what_others_know_us_by_is_ours_as_well():
+def test_advertised_address_is_local():
     ours = Identity([address("10.0.0.5:5060")], (), (), [address("203.0.113.5:5070")])
     for known in ("sip:10.0.0.5", "sip:bob@203.0.113.5:5070"):
         assert ours.is_ours(parse_uri(known.encode()))
@@ -117,7 +117,7 @@ def test_what_others_know_us_by_is_ours_as_well():
     assert ours.sockets == {b"203.0.113.5:5070": 0, b"10.0.0.5:5060": 0}
 
 
-def test_of_two_networks_the_one_that_leads_there_for_every_transport():
+def test_multihomed_listener_choice_for_every_transport():
     here = [address("10.0.0.5:5060"), address("203.0.113.5:5060")]
     streams = tuple(address_by(one, transport) for transport in (TCP, TLS) for one in here)
     outside = 0b10 | 0b1010 << STREAM_LISTENERS
@@ -126,13 +126,13 @@ def test_of_two_networks_the_one_that_leads_there_for_every_transport():
     assert ours.listener_for(to, 0) == 1
     assert ours.listener_for(address_by(to, TCP), 0) == STREAM_LISTENERS + 1
     assert ours.listener_for(address_by(to, TLS), STREAM_LISTENERS + 2) == STREAM_LISTENERS + 3
-    assert ours.listener_by(to, 0, 1) == 0  # where somebody has chosen
+    assert ours.listener_by(to, 0, 1) == 0  # an explicitly chosen listener
     both = tuple(address_by(address(each), TCP) for each in LISTENERS[1::-1])
     mixed = Identity([address(each) for each in LISTENERS[:2]], (), both)
     assert mixed.listener_towards(address_by(to, TCP), 0) == STREAM_LISTENERS + 1
 
 
-def test_streams_are_advertised_as_well():
+def test_stream_listeners_use_advertised_address():
     here, known = address("10.0.0.5:5060"), address("203.0.113.5:5060")
     by_tcp = address_by(here, TCP), address_by(known, TCP)
     ours = Identity([here], (), by_tcp[:1], [known, by_tcp[1]])
@@ -141,18 +141,18 @@ def test_streams_are_advertised_as_well():
     assert [ours.sockets[one.reach] for one in by_tcp] == [STREAM_LISTENERS] * 2
 
 
-def test_users_without_a_domain_are_in_the_first():
+def test_first_domain_is_default_domain():
     assert Identity([address(LISTENERS[0])], (b"b.example", b"a.example")).host == b"b.example"
 
 
-def test_the_preferred_listener_stays_where_an_earlier_one_leads_as_well():
+def test_preferred_listener_wins_if_it_has_a_route():
     here = [address("192.0.2.1:5060"), address("192.0.2.2:5060")]
     ours = Identity(here, (), (), here, lambda _: 0b11)
     assert ours.listener_for(address("203.0.113.9:5060"), 1) == 1
     assert ours.listener_for(address("[2001:db8::9]:5060"), 1) == -1
 
 
-def test_names_by_which_gateways_know_us():
+def test_our_name_aliases_are_local():
     here = address("10.0.0.5:5060")
     streams = address_by(here, TCP), address_by(address("10.0.0.5:5061"), TLS)
     ours = Identity([here], (b"example.com",), (*streams, address_by(address("10.0.0.6:1"), TLS)))
@@ -160,7 +160,7 @@ def test_names_by_which_gateways_know_us():
     for uri, side in (
         (b"sip:sbc.example.net:5071;transport=tls;lr", STREAM_LISTENERS + 1),
         (b"sip:sbc.example.net:5071;transport=tcp;lr", STREAM_LISTENERS),
-        (b"sip:sbc.example.net:5071;lr", -1),  # by UDP: whichever leads there
+        (b"sip:sbc.example.net:5071;lr", -1),  # UDP: any listener with a route
         (b"sip:plain.example.net:5060;lr", -1),
     ):
         assert ours.is_ours(parse_uri(uri))
@@ -170,15 +170,16 @@ def test_names_by_which_gateways_know_us():
     assert sorted(ours.transports) == [b"tcp", b"tls", b"udp"]
     of_three = Identity([here], (), streams, node=3)
     vias = of_three.vias[0], of_three.vias[STREAM_LISTENERS]
-    assert [b";node=3;" in via for via in vias] == [True, False]  # who has no connection needs it
+    # needed by a node that does not have the connection
+    assert [b";node=3;" in via for via in vias] == [True, False]
     assert ours.side_of(parse_uri(b"sip:10.0.0.5;lr"), 7) == 0
     assert ours.listener_towards(streams[1], 0) == STREAM_LISTENERS + 1
     assert ours.named(STREAM_LISTENERS + 1, b"sbc:1") == b"sbc:1;transport=tls"
     assert ours.via_by(STREAM_LISTENERS + 1, b"sbc:1") == b"Via: SIP/2.0/TLS sbc:1;branch="
-    assert ours.via_by(0, b"sbc:1") == ours.vias[0]  # answers by UDP come to the address
+    assert ours.via_by(0, b"sbc:1") == ours.vias[0]  # UDP responses are sent to the address
 
 
-def test_a_listener_of_another_family_leads_nowhere():
+def test_listener_of_other_address_family_is_not_chosen():
     here = [address(one) for one in ("[2001:db8::1]:5060", "192.0.2.1:5070", "192.0.2.2:5060")]
     for leading, found in ((0b101, 2), (0b001, 1)):
         ours = Identity(here, (), (), here, lambda _, ways=leading: ways)

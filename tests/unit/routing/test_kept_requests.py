@@ -1,4 +1,4 @@
-"""Which requests another worker would go on with."""
+"""Tests for which requests are stored so that another worker can resume them."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def kit(tmp_path):
 
 
 @pytest.mark.parametrize("status", [200, 404])
-def test_a_call_is_kept_once_it_has_rung_for_a_second_and_until_it_is_answered(kit, status):
+def test_call_is_stored_after_one_second_until_final_response(kit, status):
     _, invite = kit.request("INVITE", "sip:bob@example.com", listener=1)
     kit.answer(invite, 180)
     assert not kit.world.worker.features[KeptRequests].rows()
@@ -55,7 +55,7 @@ def test_a_call_is_kept_once_it_has_rung_for_a_second_and_until_it_is_answered(k
     assert not kit.world.worker.features[KeptRequests].rows()
 
 
-def test_a_call_that_goes_elsewhere_is_kept_again(kit):
+def test_rerouted_call_is_stored_again(kit):
     _, invite = kit.request("INVITE", "sip:bob@example.com")
     kit.advance(1.1)
     (_, elsewhere) = kit.answer(invite, 486)
@@ -71,7 +71,7 @@ def test_a_call_that_goes_elsewhere_is_kept_again(kit):
     ("method", "user", "tag"),
     [("MESSAGE", "bob", ""), ("INVITE", "bob", ";tag=within"), ("INVITE", "desk", "")],
 )
-def test_nothing_but_new_calls_whose_policy_waits_is_kept(kit, method, user, tag):
+def test_only_initial_invite_with_waiting_policy_is_stored(kit, method, user, tag):
     kit.receive(
         f"""
         {method} sip:{user}@example.com SIP/2.0
@@ -87,7 +87,7 @@ def test_nothing_but_new_calls_whose_policy_waits_is_kept(kit, method, user, tag
     assert not kit.world.worker.features[KeptRequests].rows()
 
 
-def test_what_has_ended_leaves_the_table(kit):
+def test_finished_requests_are_swept_from_table(kit):
     worker = kit.world.worker
     for answered in (True, False):
         _, invite = kit.request("INVITE", "sip:bob@example.com")
@@ -98,12 +98,13 @@ def test_what_has_ended_leaves_the_table(kit):
     worker.features[KeptRequests].sweep(alone(1, worker.wall + 1))
     assert len(worker.features[KeptRequests].table.scan(0, 1_000)[0]) == 1
     assert len(worker.features[KeptRequests].rows()) == 1
-    worker.set_time(worker.now, worker.wall_ms + 20_000)  # and no timer has fired: it has died
+    # no timer has fired, as if the worker had crashed
+    worker.set_time(worker.now, worker.wall_ms + 20_000)
     assert worker.features[KeptRequests].rows() == []
 
 
-def test_other_nodes_can_tell_which_state_of_a_row_is_the_last(kit):
-    """R11: the higher version wins, in whatever order they hear of it."""
+def test_row_version_increases_with_each_change(kit):
+    """The higher version wins, in whatever order other nodes receive the changes (R11)."""
     worker, seen = kit.world.worker, []
     _, invite = kit.request("INVITE", "sip:bob@example.com")
     kit.advance(1.1)
@@ -117,7 +118,7 @@ def test_other_nodes_can_tell_which_state_of_a_row_is_the_last(kit):
     assert len(worker.features[KeptRequests].table.scan(0, 1_000)[0]) == 1
 
 
-def test_many_are_all_found_and_all_swept(kit, tmp_path):
+def test_more_rows_than_one_scan_are_all_listed_and_swept(kit, tmp_path):
     worker, relay = kit.world.worker, relay_of(kit.world, request())
     kept = KeptRequests(worker, LocationTable.create(str(tmp_path / "many"), 2_000), 77)
     for number in range(SCANNED + 1):
@@ -128,7 +129,7 @@ def test_many_are_all_found_and_all_swept(kit, tmp_path):
     assert kept.rows() == []
 
 
-def test_each_request_and_phone_has_a_row_of_its_own():
+def test_each_request_and_phone_has_its_own_key():
     data = request().data
     others = [data.replace(*one) for one in ((b"bKa", b"bKb"), (b"c1", b"c2"), (b"=a", b"=b"))]
     keys = [key_of(parse(each), phone) for each in (data, *others) for phone in (b"", b"token")]

@@ -1,4 +1,4 @@
-"""Requests too large for a packet go by TCP, where the next hop takes that (RFC 3261 §18.1.1)."""
+"""Tests for sending large requests over TCP, with fallback to UDP (RFC 3261 §18.1.1)."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ LARGE = "x" * 1_300
 
 
 class Node(World):
-    """A node that speaks UDP and TCP."""
+    """A node that listens on UDP and TCP."""
 
     def __init__(self, folder: Path) -> None:
         super().__init__(folder, streams=("tcp:192.0.2.100:5060",))
@@ -28,7 +28,7 @@ class Node(World):
         self.alice = Telephone("alice", ALICE)
 
     def ask(self, uri: str, body: str = LARGE, **options: str) -> list[Sent]:
-        """A MESSAGE from alice; what goes on."""
+        """Send a MESSAGE from alice and return the forwarded requests."""
         sent = self.deliver(self.alice.request("MESSAGE", uri, body=body, **options), ALICE)
         return [each for each in sent if each.message.is_request]
 
@@ -44,10 +44,10 @@ def node(tmp_path: Path) -> Node:
         ("sip:49301@192.0.2.50", LARGE, TCP),
         ("sip:49301@192.0.2.50", "short", UDP),
         ("sip:49301@192.0.2.50;transport=udp", LARGE, UDP),
-        ("sip:bob@example.com", LARGE, UDP),  # whose phone has registered by UDP
+        ("sip:bob@example.com", LARGE, UDP),  # this phone has registered over UDP
     ],
 )
-def test_what_is_large_goes_by_tcp_if_nobody_has_said_how(node, uri, body, transport):
+def test_large_request_uses_tcp_unless_transport_is_fixed(node, uri, body, transport):
     node.deliver(Telephone("bob", BOB).register(), BOB)
     (sent,) = node.ask(uri, body)
     assert sent.to.transport == transport
@@ -60,16 +60,16 @@ def test_what_is_large_goes_by_tcp_if_nobody_has_said_how(node, uri, body, trans
         ("", b"", True),
         ("", b"sip:192.0.2.50", True),
         ("", b"sip:192.0.2.50;transport=udp", False),
-        ("callee", b"", False),  # a call goes on as it began
+        ("callee", b"", False),  # in-dialog requests keep their transport
     ],
 )
-def test_what_stays_with_udp_however_large(to_tag, next_hop, by_tcp):
+def test_which_large_requests_stay_on_udp(to_tag, next_hop, by_tcp):
     target = target_for(b"sip:49301@192.0.2.50", next_hop)
     way = LargeRequests(1_300).way(request(to_tag=to_tag), target, CARRIER, 0.0)
     assert way == (address_by(CARRIER, TCP) if by_tcp else None)
 
 
-def test_so_many_bytes_still_go_by_udp(node):
+def test_request_of_exactly_the_limit_uses_udp(node):
     uri = "sip:49301@192.0.2.50"
     size = len(node.ask(uri)[0].data)
     for limit, transport in ((size, UDP), (size - 1, TCP)):
@@ -77,19 +77,19 @@ def test_so_many_bytes_still_go_by_udp(node):
         assert node.ask(uri)[0].to.transport == transport
 
 
-def test_both_addresses_of_a_name_are_tried_by_udp(node):
+def test_udp_fallback_tries_both_addresses_of_a_name(node):
     node.names = {b"gw.example.net": (CARRIER, BOB)}
     node.unreachable.add(address_by(CARRIER, TCP))
     (sent,) = node.ask("sip:49301@gw.example.net")
     assert sent.to == CARRIER
     full = response(sent.message, 503, b"Full", b"tag")
     assert [each.to for each in node.deliver(full, CARRIER)] == [BOB]
-    (again,) = node.ask("sip:49301@gw.example.net")  # by UDP at once, as is known by now
+    (again,) = node.ask("sip:49301@gw.example.net")  # UDP at once: the TCP failure is cached
     node.deliver(response(again.message, 503, b"Full", b"tag"), CARRIER)
     assert node.ask("sip:49301@192.0.2.2")[0].to == address_by(BOB, TCP), "who was not asked yet"
 
 
-def test_who_does_not_take_tcp_gets_it_by_udp_and_is_remembered(node):
+def test_tcp_failure_falls_back_to_udp_and_is_cached(node):
     by_stream = address_by(CARRIER, TCP)
     node.unreachable |= {by_stream, address_by(BOB, TCP)}
     assert [node.ask(f"sip:1@192.0.2.{host}")[0].to for host in (50, 2)] == [CARRIER, BOB]
@@ -99,7 +99,7 @@ def test_who_does_not_take_tcp_gets_it_by_udp_and_is_remembered(node):
         assert node.ask("sip:49301@192.0.2.50")[0].to == where
 
 
-def test_only_so_many_are_remembered():
+def test_tcp_failure_cache_is_limited():
     large, target = LargeRequests(1_300), target_for(b"sip:49301@192.0.2.50")
     hops = [address(f"192.0.2.50:{port + 1}") for port in range(HOPS + 1)]
     for hop in hops:

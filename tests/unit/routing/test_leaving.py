@@ -1,4 +1,7 @@
-"""Two nodes with one address have sent an INVITE on: the one that has the answers has the call."""
+"""Tests for two anycast nodes that forwarded the same INVITE.
+
+The node that receives the responses keeps the call, and the other one withdraws.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +21,7 @@ TAKEN = 'Reason: SIP;cause=200;text="Call completed elsewhere"'
 
 
 def calling(folder: Path, *more: str, **options: float) -> Flow:
-    """Bob and his desk are called, and a mailbox if they fail."""
+    """Start a call that forks to bob's two phones, with a mailbox as fallback."""
 
     async def policy(request: Request) -> None:
         request.record_route()
@@ -38,7 +41,7 @@ def calling(folder: Path, *more: str, **options: float) -> Flow:
 
 
 def hear_elsewhere(flow: Flow, status: int, at: bytes = b"192.0.2.2:5060") -> None:
-    """Another node has heard this of bob, and its record has come."""
+    """Simulate a replicated record in which another node has received `status` from bob."""
     tracker = flow.world.worker.dialogs
     ours, tracker.store.rules = tracker.store.rules, DialogRules(node=3, anycast=True)
     call, answer = tracker.open(b"x\0alice1"), parse(flow.phones["bob"].reply(status, "INVITE"))
@@ -55,13 +58,13 @@ def hear_elsewhere(flow: Flow, status: int, at: bytes = b"192.0.2.2:5060") -> No
         ({}, ["reply desk 180", "reply desk 486"], 180, 0.6, ""),
         ({"ring_on": True}, ["reply desk 603"], 180, 0.6, ""),
         ({}, ["reply desk 180"], 200, 0.6, "desk"),
-        ({}, ["reply desk 180", "wait 31.7"], 200, 0.4, "desk"),  # after the last repetition
+        ({}, ["reply desk 180", "wait 31.7"], 200, 0.4, "desk"),  # after the last retransmission
         ({"silence": 1}, ["reply desk 180", "wait 0.7"], 200, 0.4, "desk"),
         ({"timeout": 4}, BOTH_RING, 200, 4.1, "bob desk"),
         ({}, BOTH_RING, 200, 181.1, "bob desk"),
     ],
 )
-def test_who_has_not_heard_it_leaves_in_silence(
+def test_node_that_missed_the_response_withdraws_silently(
     tmp_path, options, before, status, seconds, cancelled
 ):
     flow = calling(tmp_path, **options)
@@ -77,7 +80,7 @@ def test_who_has_not_heard_it_leaves_in_silence(
     assert [event for _, event, _ in flow.world.log.events] == ["over"], "its policy is let go"
 
 
-def test_who_has_heard_refusals_alone_leaves_the_phone_that_rings(tmp_path):
+def test_node_with_only_failures_withdraws_while_phone_rings_elsewhere(tmp_path):
     flow = calling(tmp_path, silence=1)
     flow.run(["reply desk 100", "wait 1.1"])
     hear_elsewhere(flow, 180)
@@ -85,7 +88,7 @@ def test_who_has_heard_refusals_alone_leaves_the_phone_that_rings(tmp_path):
     assert (flow.wait("200"), "desk EARLY" in flow.run(["calls"])[0]) == ([], False)
 
 
-def test_who_has_heard_all_phones_refuse_goes_on_though_one_has_rung_elsewhere(tmp_path):
+def test_node_that_got_all_failures_continues_despite_remote_ringing(tmp_path):
     flow = calling(tmp_path)
     hear_elsewhere(flow, 180)
     assert flow.run(["reply bob 486", "reply desk 486"])[-1].startswith("mailbox <- INVITE")
@@ -104,8 +107,8 @@ def test_who_has_heard_all_phones_refuse_goes_on_though_one_has_rung_elsewhere(t
         ("bob rings for a dead node, then the desk is heard here", False),
     ],
 )
-def test_who_has_the_call(tmp_path, case, leaves):
-    """The node with the latest news, or that for which a phone rings."""
+def test_which_node_keeps_the_call(tmp_path, case, leaves):
+    """The node with the latest update keeps the call, or the one for which a phone rings."""
     flow = calling(tmp_path)
     worker = flow.world.worker
     if "nobody" not in case:
@@ -114,15 +117,16 @@ def test_who_has_the_call(tmp_path, case, leaves):
     if "dead" in case:
         worker.features[CallTracker].take_over(flow.phones["alice"].invite)
     flow.run(["reply desk 180", "reply desk 486"] if "desk" in case else [])
-    node = 2 if "nobody" in case else 3 if "failed" in case else 1  # whose news are the latest
+    # the node with the latest update
+    node = 2 if "nobody" in case else 3 if "failed" in case else 1
     worker.dialogs.store.rules = DialogRules(node=node, anycast="shared" not in case)
     assert any("bob <- INVITE" in line for line in flow.wait("0.6")) != leaves
 
 
 @pytest.mark.parametrize("is_dead", [False, True])
 @pytest.mark.parametrize("phone", ["bob", "desk"])
-def test_any_phone_that_rings_for_a_living_node_leaves_it_the_call(tmp_path, phone, is_dead):
-    """A third one is the last that was heard, and here."""
+def test_call_is_left_to_live_node_for_which_any_phone_rings(tmp_path, phone, is_dead):
+    """The latest response came from a third phone, to this node."""
     flow = calling(tmp_path, "registered third 192.0.2.4:5060 user=bob")
     flow.run(["reply third 180"])
     worker, rings = flow.world.worker, flow.phones[phone]
@@ -135,7 +139,7 @@ def test_any_phone_that_rings_for_a_living_node_leaves_it_the_call(tmp_path, pho
 
 
 @pytest.mark.parametrize("ending", ["cancel alice", "reply desk 603"])
-def test_who_has_heard_of_its_end_keeps_the_call(tmp_path, ending):
+def test_node_that_got_cancel_or_6xx_keeps_the_call(tmp_path, ending):
     flow = calling(tmp_path)
     flow.run([ending])
     hear_elsewhere(flow, 180)
@@ -143,7 +147,7 @@ def test_who_has_heard_of_its_end_keeps_the_call(tmp_path, ending):
 
 
 @pytest.mark.parametrize("ringing", [["bob"], ["desk"], ["bob", "desk"]])
-def test_others_hear_why_a_call_is_over_if_a_phone_has_said_nothing(tmp_path, ringing):
+def test_peers_get_cancel_reason_if_a_branch_has_not_responded(tmp_path, ringing):
     flow, told = calling(tmp_path), []
     flow.world.worker.tell_nodes = told.append
     flow.run([f"reply {name} 180" for name in ringing])

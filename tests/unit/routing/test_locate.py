@@ -1,4 +1,4 @@
-"""RFC 3263 without a network: the questions asked, and the order of what is found."""
+"""Tests for RFC 3263 server location without a network: DNS queries and result order."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def first() -> float:
     return 0.0
 
 
-def test_next_hops_are_the_same_if_all_is():
+def test_next_hops_are_equal_only_if_all_fields_are():
     assert len(set(HOPS)) == len(HOPS)
     assert [[one == other for one in HOPS].count(True) for other in HOPS] == [1] * len(HOPS)
 
@@ -42,19 +42,19 @@ def test_next_hops_are_the_same_if_all_is():
 @pytest.mark.parametrize(
     ("way", "port"), [(b"", 5060), (b"udp", 5060), (b"tcp", 5060), (b"tls", 5061)]
 )
-def test_each_transport_has_a_port_where_none_is_named(way, port):
+def test_default_port_per_transport(way, port):
     assert known_hop(NextHop(b"192.0.2.7", 0, way)).port == port
     named = known_hop(NextHop(b"192.0.2.7", 7, way))
     assert (named.port, named.name) == (7, b"192.0.2.7" if way == b"tls" else b"")
 
 
-def test_the_longest_name_is_asked_for_and_wanted_of_a_certificate_as_the_dns_writes_it():
+def test_longest_name_is_normalised_for_query_and_certificate():
     name = b".".join([b"x" * 63] * 4)[:253]
     located, _ = search(NextHop(name.upper() + b".", 1, b"tls"), {(name, "A"): a(b"192.0.2.7")})
     assert [each.name for each in located.targets] == [name]
 
 
-def test_an_answer_that_may_not_be_kept_takes_no_other_ones_place():
+def test_zero_ttl_result_does_not_evict_cache_entry():
     cache, kept = DnsCache(capacity=1), Query(b"a", "A")
     cache.put(kept, a(b"192.0.2.7"), 0)
     cache.put(Query(b"b", "A"), DnsAnswer((b"192.0.2.8",), 0), 0)
@@ -62,7 +62,7 @@ def test_an_answer_that_may_not_be_kept_takes_no_other_ones_place():
 
 
 def search(hop: NextHop, zone: Zone, **settings: Any) -> tuple[Located, list[Query]]:
-    """Run one search over a zone; what was found, and every question in order."""
+    """Resolve `hop` against a fake zone; return the result and all queries in order."""
     asked: list[Query] = []
     steps = locate(hop, settings.pop("uniform", first), **settings)
     try:
@@ -96,7 +96,7 @@ def test_next_hop(uri, hop):
     assert next_hop(parse_uri(uri), (b"udp",)) == hop
 
 
-def test_a_uri_without_a_transport_gets_the_usual_one():
+def test_uri_without_transport_gets_default_transport():
     served = (b"udp", b"tcp", b"tls", b"wss")
     for uri, transport in (
         (b"sip:h", b"tcp"),
@@ -118,7 +118,7 @@ def test_a_uri_without_a_transport_gets_the_usual_one():
         (b"urn:service:sos", b"udp"),
     ],
 )
-def test_no_way(uri, served):
+def test_unsupported_transport_raises_locate_error(uri, served):
     with pytest.raises(LocateError):
         next_hop(parse_uri(uri), (served,))
 
@@ -131,7 +131,7 @@ def test_no_way(uri, served):
         (b"2001:db8::1", 0, b"[2001:db8::1]:5060"),
     ],
 )
-def test_a_literal_needs_no_question(host, port, hostport):
+def test_ip_literal_needs_no_dns_query(host, port, hostport):
     located, asked = search(NextHop(host, port, b""), {})
     assert (found(located), asked) == ([hostport], [])
     address = literal(host, port)
@@ -153,13 +153,13 @@ def test_a_literal_needs_no_question(host, port, hostport):
         b"example.7",
     ],
 )
-def test_what_is_nobodys_address_is_not_sent_to_nor_asked_for(host):
+def test_non_unicast_address_is_neither_used_nor_resolved(host):
     assert literal(host, 0) is None
     located, asked = search(NextHop(host, 5060, b""), {})
     assert (located, asked) == (Located((), "not a host name"), [])
 
 
-def test_a_port_goes_straight_to_addresses():
+def test_explicit_port_skips_naptr_and_srv():
     nobody = b"224.0.1.75"
     zone = {(b"7.example.com", "A"): a(nobody, b"192.0.2.1", b"192.0.2.2", b"192.0.2.1")}
     located, asked = search(NextHop(b"7.Example.COM.", 5070, b""), zone, families=(4,))
@@ -167,7 +167,7 @@ def test_a_port_goes_straight_to_addresses():
     assert asked == [Query(b"7.example.com", "A")]
 
 
-def test_without_naptr_and_srv_the_name_itself_at_5060():
+def test_without_naptr_and_srv_address_records_are_used_with_5060():
     zone = {(b"example.com", "A"): a(b"192.0.2.1"), (b"example.com", "AAAA"): a(b"2001:db8::1")}
     located, asked = search(NextHop(b"example.com", 0, b""), zone)
     assert found(located) == [b"192.0.2.1:5060", b"[2001:db8::1]:5060"]
@@ -195,7 +195,7 @@ NAPTRS: tuple[Naptr, ...] = (
 )
 
 
-def test_naptr_names_the_srv_to_ask():
+def test_naptr_selects_srv_name():
     zone: Zone = {
         (b"example.com", "NAPTR"): DnsAnswer(NAPTRS, 60),
         (b"first.example.com", "SRV"): DnsAnswer((Srv(0, 0, 5090, b"a.example.net"),), 60),
@@ -215,7 +215,7 @@ def test_unusable_naptr_falls_back_to_srv(answer):
     assert services == [b"_sip._udp.example.com", b"_sip._tcp.example.com"]
 
 
-def test_a_domain_that_declines_udp_is_reached_by_what_it_offers():
+def test_domain_that_declines_udp_is_reached_over_tcp():
     zone: Zone = {
         (b"_sip._udp.example.com", "SRV"): DnsAnswer((Srv(0, 0, 0, b""),), 60),
         (b"example.com", "A"): a(b"192.0.2.1"),
@@ -281,13 +281,13 @@ def test_srv_failover_order_with_ports():
         (NextHop(b"a\x00b.example.com", 0, b""), {}, "not a host name"),
     ],
 )
-def test_nowhere(hop, zone, words):
+def test_resolution_failure_reasons(hop, zone, words):
     located, _ = search(hop, zone)
     assert located.targets == ()
     assert words in located.failure
 
 
-def test_huge_answers_are_cut():
+def test_huge_dns_results_are_truncated():
     records = tuple(Srv(i, 0, 6000 + i, b"h%d.example.com" % i) for i in reversed(range(200)))
     zone: Zone = {(b"_sip._udp.example.com", "SRV"): DnsAnswer(records, 60)}
     for record in records:
@@ -297,7 +297,7 @@ def test_huge_answers_are_cut():
     assert [query.name for query in asked[1:]] == [b"h%d.example.com" % i for i in range(8)]
 
 
-def test_weights_are_shares():
+def test_srv_weights_determine_traffic_shares():
     records = [Srv(0, 60, 1, b"a"), Srv(0, 30, 1, b"b"), Srv(0, 10, 1, b"c"), Srv(0, 0, 1, b"z")]
     marks = [
         (number + 0.5) / 1_010 for number in range(1_010)
@@ -319,7 +319,7 @@ RECORDS = st.lists(
 
 
 @given(RECORDS, st.lists(st.floats(0, 1, exclude_max=True), min_size=8, max_size=8))
-def test_an_order_is_a_permutation_by_priority(records, draws):
+def test_srv_order_is_permutation_sorted_by_priority(records, draws):
     marks = iter(draws)
     ordered = srv_order(records, lambda: next(marks))
     assert sorted(ordered) == sorted(records)
@@ -336,10 +336,10 @@ def test_an_order_is_a_permutation_by_priority(records, draws):
         (FAILED, 2),
     ],
 )
-def test_the_cache_keeps_answers_for_their_time(answer, seconds):
+def test_cache_keeps_results_for_their_ttl(answer, seconds):
     cache = DnsCache(max_ttl=300)
     query = Query(b"example.com", "A")
-    cache.put(query, a(b"192.0.2.9"), 999.0)  # which is no longer so
+    cache.put(query, a(b"192.0.2.9"), 999.0)  # an older result, replaced below
     cache.put(query, answer, 1_000.0)
     if seconds:
         assert cache.get(query, 1_000.0 + seconds - 0.01) == answer
@@ -347,7 +347,7 @@ def test_the_cache_keeps_answers_for_their_time(answer, seconds):
     assert len(cache) == 0
 
 
-def test_the_cache_is_bounded():
+def test_cache_size_is_limited():
     cache = DnsCache(capacity=3)
     for number in range(10):
         cache.put(Query(b"h%d" % number, "A"), a(b"192.0.2.1"), 0.0)
@@ -362,7 +362,7 @@ def test_the_cache_is_bounded():
     assert len(none) == 0
 
 
-def test_the_dns_chooses_among_the_transports_that_are_spoken():
+def test_naptr_chooses_among_supported_transports():
     naptr = DnsAnswer(
         (
             Naptr(1, 1, b"S", b"SIPS+D2T", b"", b"_sips._tcp.example.com"),
@@ -385,7 +385,7 @@ def test_the_dns_chooses_among_the_transports_that_are_spoken():
     assert [(one.transport, one.port, one.name) for one in by_tcp.targets] == [(TCP, 5060, b"")]
 
 
-def test_a_listed_host_is_reached_by_the_transport_that_was_asked_for():
+def test_statically_listed_host_uses_requested_transport():
     (found,) = listed_at(NextHop(b"trunk.test", 0, b"tls"), [b"192.0.2.7", b"no address"])
     assert found.reach == b"192.0.2.7:5061;transport=tls"
     assert found.name == b"trunk.test"

@@ -1,4 +1,4 @@
-"""Phones that were reached by a connection which has ended: what their callers hear, and when."""
+"""Tests for callees whose connection has closed: what the caller receives, and when."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ def phones(tmp_path) -> Phones:
 
 
 @pytest.mark.parametrize("rings", [True, False])
-def test_a_caller_who_hangs_up_need_not_wait_for_who_is_gone(phones, rings):
+def test_cancel_gets_487_immediately_if_callee_is_disconnected(phones, rings):
     kit = phones.kit
     invite = phones.goes_to_phone(kit.request("INVITE", "sip:bob@example.com"))
     if rings:
@@ -28,8 +28,8 @@ def test_a_caller_who_hangs_up_need_not_wait_for_who_is_gone(phones, rings):
 
 @pytest.mark.parametrize("answered", [False, True])
 @pytest.mark.parametrize("udp", ["", "203.0.113.9:41000", "10.0.0.7:5060"])
-def test_who_comes_back_hears_of_the_end(phones, udp, answered):
-    """By a new connection, or by UDP: from behind the NAT, or within our own network."""
+def test_reconnected_callee_gets_bye_or_cancel(phones, udp, answered):
+    """The callee returns on a new connection, or over UDP from behind the NAT or from the LAN."""
     kit = phones.kit
     invite = phones.goes_to_phone(kit.request("INVITE", "sip:bob@example.com"))
     answer = kit.answer(invite, 200 if answered else 180)[-1]
@@ -46,14 +46,14 @@ def test_who_comes_back_hears_of_the_end(phones, udp, answered):
     assert end.message.request_uri == invite.message.request_uri
 
 
-def test_who_is_gone_is_away_and_not_unknown(phones):
+def test_disconnected_user_gets_480_not_404(phones):
     phones.sleep()
     assert statuses(phones.kit.request("INVITE", "sip:bob@example.com")) == [480]
     assert statuses(phones.kit.request("INVITE", "sip:zoe@example.com")) == [404]
 
 
-def test_an_ack_to_the_world_comes_from_a_phone_that_is_there(phones):
-    """After a worker's death nobody knows its INVITE: only where it comes from speaks for it."""
+def test_stateless_ack_to_external_host_needs_connected_sender(phones):
+    """After a worker crash the INVITE is unknown, so only the source address authorizes the ACK."""
     bob = {"caller": "sip:bob@example.com", "source": "203.0.113.9:5060"}
     (ack,) = phones.kit.request("ACK", "sip:zoe@198.51.100.9", **bob)
     assert ack.to.host == b"198.51.100.9"
@@ -61,8 +61,8 @@ def test_an_ack_to_the_world_comes_from_a_phone_that_is_there(phones):
     assert phones.kit.request("ACK", "sip:zoe@198.51.100.9", **bob) == []
 
 
-def test_an_app_that_rings_by_both_its_connections_is_cancelled_on_the_old_one(tmp_path):
-    """It was called, said nothing, registered anew, and then read what it had been sent."""
+def test_app_ringing_on_two_connections_is_cancelled_on_old_one(tmp_path):
+    """The app did not respond, registered again, and then read the INVITE on the old connection."""
     phones = Phones(tmp_path)
     phones.register()
     kit = phones.kit
@@ -77,7 +77,7 @@ def test_an_app_that_rings_by_both_its_connections_is_cancelled_on_the_old_one(t
 
 
 @pytest.mark.parametrize("answered", [False, True])
-def test_a_desk_phone_is_not_taken_for_the_one_that_has_come_back(phones, answered):
+def test_desk_phone_is_not_mistaken_for_reconnected_phone(phones, answered):
     kit = phones.kit
     kit.register("sip:bob@example.com", "sip:bob@192.0.2.2:5060", q="0.5")
     invite = phones.goes_to_phone(kit.request("INVITE", "sip:bob@example.com"))

@@ -1,4 +1,4 @@
-"""Nonces that need no memory."""
+"""Tests for stateless digest nonces."""
 
 from __future__ import annotations
 
@@ -15,14 +15,14 @@ def nonces(origin: int = 1, secret: bytes = SECRET, **options: int) -> Nonces:
     return Nonces(secret, origin, lifetime_ms=1000, **options)
 
 
-def test_anybody_with_the_secret_knows_a_nonce_and_nobody_else():
+def test_nonce_verifies_only_with_same_secret():
     made = nonces(1).make(NOW, REALM, 3, b"192.0.2.1")
     assert len(made) == 44
     assert nonces(2).issued_ms(made, REALM, 3, b"192.0.2.9") == NOW
     assert nonces(1, SECRET + b"!").issued_ms(made, REALM, 3, b"192.0.2.1") == 0
 
 
-def test_no_two_are_the_same():
+def test_nonces_are_unique():
     made = {nonces(origin).make(NOW, REALM, 3, b"") for origin in range(50)}
     maker = nonces(1)
     made |= {maker.make(NOW, REALM, 3, b"") for _ in range(50)}
@@ -30,7 +30,7 @@ def test_no_two_are_the_same():
     assert len({serial_of(each) for each in made}) == 99
 
 
-def test_where_any_node_may_get_it_a_nonce_names_who_counts_its_uses():
+def test_nonce_names_the_node_that_counts_its_uses():
     here, other = nonces(1, node=7), nonces(2, node=65_287)  # 0xff07
     made = {here.make(NOW, REALM, 3, b"") for _ in range(50)}
     assert len({serial_of(each) for each in made}) == 50
@@ -45,7 +45,7 @@ def test_where_any_node_may_get_it_a_nonce_names_who_counts_its_uses():
     assert nonces().counts(one)
 
 
-def test_a_nonce_is_bound_to_realm_algorithm_and_if_wanted_to_its_source():
+def test_nonce_is_bound_to_realm_algorithm_and_optionally_source():
     here = nonces(binds_source=True)
     made = here.make(NOW, REALM, 3, b"192.0.2.1")
     assert here.issued_ms(made, REALM, 3, b"192.0.2.1") == NOW
@@ -58,7 +58,7 @@ def test_a_nonce_is_bound_to_realm_algorithm_and_if_wanted_to_its_source():
         assert here.issued_ms(made, realm, algorithm, source) == 0
 
 
-def test_every_changed_digit_is_noticed():
+def test_any_modified_character_invalidates_nonce():
     here = nonces()
     made = here.make(NOW, REALM, 3, b"")
     for at in range(len(made)):
@@ -69,22 +69,22 @@ def test_every_changed_digit_is_noticed():
         assert here.issued_ms(other, REALM, 3, b"") == (NOW if other == made else 0)
 
 
-def test_a_life_has_an_end_and_a_beginning():
+def test_nonce_lifetime_and_clock_skew_limits():
     here = nonces()
     assert here.is_fresh(NOW, NOW)
     assert here.is_fresh(NOW, NOW + 999)
     assert not here.is_fresh(NOW, NOW + 1000)
-    assert here.is_fresh(NOW + 10_000, NOW)  # a sibling's clock leads
+    assert here.is_fresh(NOW + 10_000, NOW)  # a peer's clock is ahead
     assert not here.is_fresh(NOW + 10_001, NOW)
 
 
-def test_a_short_secret_is_refused():
+def test_short_secret_is_rejected():
     with pytest.raises(ValueError, match="16 bytes"):
         nonces(secret=b"x" * 15)
 
 
-def test_nobody_without_the_secret_can_make_a_twin():
-    """A replay that shares its hash with the original would count as a retransmission."""
+def test_retransmission_hash_cannot_be_forged_without_secret():
+    """A replay with the same hash as the original would count as a retransmission."""
     here, there = b"192.0.2.1:5060", b"192.0.2.2:5060"
     twin = nonces(1).twin(b"REGISTER", here)
     assert nonces(2).twin(b"REGISTER", here) == twin, "any worker has to know it again"
@@ -98,8 +98,8 @@ def test_nobody_without_the_secret_can_make_a_twin():
     assert twin not in others
 
 
-def test_a_datagram_is_told_from_others_by_each_of_its_bytes():
-    """Or a replay with another Contact would pass for a retransmission."""
+def test_retransmission_hash_covers_every_byte():
+    """Otherwise a replay with another Contact would pass as a retransmission."""
     here, data, source = nonces(), bytes(range(70)), b"192.0.2.1:5060"
     others = [data[:at] + b"\xff" + data[at + 1 :] for at in range(len(data))]
     marks = {here.twin(each, source) for each in (data, *others)} | {

@@ -1,4 +1,4 @@
-"""How a worker brings a notice to a watcher, and how long it tries."""
+"""Tests for how a worker sends a NOTIFY to a watcher, and how long it retransmits."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ def flow(tmp_path):
 
 
 def tell(flow: Flow, number: int, left: int = 60, received: bytes = b"") -> list[str]:
-    """Alice hears of bob."""
+    """Send Alice a NOTIFY about Bob and return the messages sent."""
     watcher, worker = Binding(b"sip:alice@192.0.2.1:5060", b"w", 1), flow.world.worker
     watcher.instance, watcher.received = b"w 1", received
     names = {WATCHER: b"sip:alice@example.com", WATCHED: b"sip:bob@example.com"}
@@ -29,20 +29,20 @@ def tell(flow: Flow, number: int, left: int = 60, received: bytes = b"") -> list
     return flow.describe(flow.world.collect())
 
 
-def test_a_watcher_is_told_by_the_connection_that_he_has_now(flow):
+def test_notify_uses_current_connection_of_watcher(flow):
     flow.run(["connect alice"])
     before = flow.phones["alice"].at.reach
     flow.run(["connect alice", 'register alice headers="Allow: NOTIFY"'])
     assert tell(flow, 1, received=before)[0].startswith("alice <- NOTIFY")
 
 
-def test_each_notice_is_another_transaction(flow):
+def test_each_notify_is_a_new_transaction(flow):
     flow.run(["show branch"])
     assert [tell(flow, number)[0][-2:] for number in (1, 2)] == ["#1", "#2"]
 
 
 @pytest.mark.parametrize(("number", "left"), [(FIRST, 60), (FIRST + 1, 60), (FIRST + 1, 0)])
-def test_only_a_first_notice_is_given_up_early_and_only_a_last_one_quietly(flow, number, left):
+def test_first_notify_times_out_early_and_final_timeout_is_not_logged(flow, number, left):
     tell(flow, number, left)
     flow.run(["wait 10.1"])
     assert bool(flow.run(["wait 30"])) == (number > FIRST)

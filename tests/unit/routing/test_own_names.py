@@ -1,4 +1,4 @@
-"""An outbound proxy that phones know by a name in the DNS."""
+"""Tests for preloaded Routes that name this proxy by a DNS host name."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def world(tmp_path: Path) -> World:
         (f"{OURS}, <sip:192.0.2.66;lr>", "192.0.2.1:5060 403 Preload Route denied"),
     ],
 )
-def test_the_first_request(world, route, answer, waits):
+def test_initial_request_with_preloaded_route(world, route, answer, waits):
     world.dns_waits = waits
     alice = Telephone("alice", ALICE)
     invite = alice.request("INVITE", "sip:bob@example.com", headers=f"Route: {route}")
@@ -54,7 +54,7 @@ def test_the_first_request(world, route, answer, waits):
     assert str(sent[-1]) == answer
 
 
-def test_a_name_is_asked_for_with_its_port_and_transport_and_an_address_not_at_all(world):
+def test_name_is_resolved_with_port_and_transport_but_ip_is_not(world):
     asked = []
     world.worker.resolve = lambda *question: (asked.append(question[:3]), question[3](Located(())))
     for place in ("sip1.example.net:5070;transport=udp", "192.0.2.66"):
@@ -67,13 +67,13 @@ def test_a_name_is_asked_for_with_its_port_and_transport_and_an_address_not_at_a
 
 
 @pytest.mark.parametrize("named", ["somebody@sip1.example.net", "sip1.example.net;transport=sctp"])
-def test_a_user_in_a_route_is_somebody_else_as_is_a_transport_that_we_lack(world, named):
+def test_route_with_user_or_unsupported_transport_is_not_local(world, named):
     route = f"Route: <sip:{named};lr>"
     invite = Telephone("alice", ALICE).request("INVITE", "sip:bob@example.com", headers=route)
     assert [one.line for one in world.deliver(invite, ALICE)] == ["403 Preload Route denied"]
 
 
-def test_a_name_server_that_says_nothing_holds_nobody_up_for_long(world):
+def test_dns_timeout_rejects_preloaded_route_after_two_seconds(world):
     world.dns_waits = True
     alice = Telephone("alice", ALICE)
     invite = alice.request("INVITE", "sip:bob@example.com", headers=f"Route: {OURS}")
@@ -81,8 +81,8 @@ def test_a_name_server_that_says_nothing_holds_nobody_up_for_long(world):
     assert [one.line for one in world.wait(2.1)] == ["403 Preload Route denied"]
 
 
-def test_strangers_keep_few_questions_open(world, monkeypatch):
-    monkeypatch.setattr(Question, "open", 0)  # of all worlds together
+def test_pending_route_lookups_are_limited(world, monkeypatch):
+    monkeypatch.setattr(Question, "open", 0)  # the count is shared by all test nodes
     world.dns_waits = True
     alice = Telephone("alice", ALICE)
     for number in range(MOST_OPEN + 1):
@@ -93,7 +93,7 @@ def test_strangers_keep_few_questions_open(world, monkeypatch):
     assert len(world.collect()) == MOST_OPEN
 
 
-def test_it_is_asked_as_often_as_somebody_names_us(world):
+def test_completed_route_lookups_do_not_count_against_limit(world):
     alice = Telephone("alice", ALICE)
     for _ in range(MOST_OPEN + 1):
         message = alice.request("MESSAGE", "sip:bob@example.com", headers=f"Route: {OURS}")
@@ -102,7 +102,7 @@ def test_it_is_asked_as_often_as_somebody_names_us(world):
 
 
 @pytest.mark.parametrize("ours", [OURS, "<sip:192.0.2.100;lr>"])
-def test_a_whole_call(world, ours):
+def test_complete_call_with_outbound_proxy_route(world, ours):
     alice, bob = Telephone("alice", ALICE), Telephone("bob", BOB)
     invite = alice.request("INVITE", "sip:bob@example.com", headers=f"Route: {ours}")
     bob.received.append(world.deliver(invite, ALICE)[-1].message)

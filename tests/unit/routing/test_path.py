@@ -1,4 +1,4 @@
-"""In front of another registrar: its calls come back along our Path."""
+"""Tests for acting as edge proxy for another registrar, whose calls return along the Path."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def kit(tmp_path: Path) -> PolicyKit:
 def register(
     kit: PolicyKit, source: str = "203.0.113.9:40001", listener: int = 0, **headers: str
 ) -> Sent:
-    """A phone behind a NAT registers; what the registrar gets."""
+    """Register a phone behind NAT and return the REGISTER that the registrar receives."""
     contact = {"Contact": "<sip:alice@10.0.0.7:5060>", "Expires": "600"}
     (sent,) = kit.request(
         "REGISTER",
@@ -53,14 +53,14 @@ def register(
 
 
 def call(kit: PolicyKit, route: str, source: str = REGISTRAR) -> list[Sent]:
-    """The registrar calls the Contact along the Path, for somebody who withholds his number."""
+    """Send an INVITE with `Privacy: id` from the registrar to the Contact, along the Path."""
     headers = {"Route": route, "Privacy": "id", "P-Asserted-Identity": "<sip:bob@example.com>"}
     contact, to = "sip:alice@10.0.0.7:5060", "sip:alice@example.com"
     sent = kit.request("INVITE", contact, to=to, source=source, headers=headers)
     return [each for each in sent if each.message.status != 100]
 
 
-def test_a_call_comes_back_to_where_the_phone_is_reached(kit: PolicyKit) -> None:
+def test_call_along_path_reaches_nat_address_of_phone(kit: PolicyKit) -> None:
     sent = register(
         kit, Contact="<sip:alice@10.0.0.7:5060>", m="<sip:alice@10.0.0.8>, <sip:a@10.0.0.8>"
     )
@@ -74,21 +74,21 @@ def test_a_call_comes_back_to_where_the_phone_is_reached(kit: PolicyKit) -> None
     assert kit.answer(invite, 200)[0].line.startswith("200")
 
 
-def test_the_phone_gets_no_path_that_it_does_not_know(kit: PolicyKit) -> None:
+def test_path_is_removed_from_200_unless_phone_supports_it(kit: PolicyKit) -> None:
     for supported, path in (({}, None), ({"Supported": "Path, outbound"}, "<sip:x;lr>")):
         sent = register(kit, **supported)
         (answer,) = kit.answer(sent, 200, headers={"Path": "<sip:x;lr>"})
         assert answer.header("Path") == path
 
 
-def test_who_leaves_is_called_no_more(kit: PolicyKit) -> None:
+def test_path_of_unregister_has_no_flow_token(kit: PolicyKit) -> None:
     path = register(kit, Contact="*", Expires="0").header("Path")
     assert path is not None
     assert ";ob" in path
     assert "phone=" not in path
 
 
-def test_its_way_through_the_nat_is_kept_open(kit: PolicyKit) -> None:
+def test_accepted_register_stores_binding_for_nat_keepalive(kit: PolicyKit) -> None:
     kit.answer(register(kit), 403)
     assert not kit.world.worker.registrar.table.count
     kit.answer(register(kit), 200)
@@ -98,15 +98,13 @@ def test_its_way_through_the_nat_is_kept_open(kit: PolicyKit) -> None:
 
 
 @pytest.mark.parametrize("change", [("203.0.113.9", "203.0.113.66"), ("~", "~0")])
-def test_a_path_that_we_have_not_signed_leads_nowhere_new(
-    kit: PolicyKit, change: tuple[str, str]
-) -> None:
+def test_tampered_path_token_is_ignored(kit: PolicyKit, change: tuple[str, str]) -> None:
     path = str(register(kit).header("Path")).replace(*change)
     assert "203.0.113" not in str(call(kit, path)[0])
 
 
 class Connected:
-    """A phone that reaches us by a connection."""
+    """A phone that is connected to the proxy over TCP."""
 
     def __init__(self, kit: PolicyKit) -> None:
         self.kit = kit
@@ -135,13 +133,13 @@ class Connected:
         return sent
 
 
-def test_a_connection_that_has_closed(kit: PolicyKit) -> None:
-    """The registrar learns that this way is gone (RFC 5626 §5.3)."""
+def test_closed_connection_yields_430(kit: PolicyKit) -> None:
+    """The registrar is told that the flow has failed (RFC 5626 §5.3)."""
     phone = Connected(kit)
     sent = phone.register()
     assert not phone.flows.is_bound(phone.flow)
     kit.answer(sent, 200)
-    assert phone.flows.is_bound(phone.flow)  # and not closed as one that nobody needs
+    assert phone.flows.is_bound(phone.flow)  # so it is not closed as unused
     ((_, payload),) = kit.world.worker.registrar.table.scan(0, 9)[0]
     assert decode(payload)[0].socket == b"192.0.2.100:5060;transport=tcp"
     path = sent.header("Path")
@@ -149,7 +147,7 @@ def test_a_connection_that_has_closed(kit: PolicyKit) -> None:
     (invite,) = call(kit, path)
     assert invite.to.flow == phone.flow
     assert [each.number for each in phone.flows.flows()] == [phone.flow]
-    kit.world.unreachable.add(invite.to)  # as somebody finds it who writes to it
+    kit.world.unreachable.add(invite.to)  # the failure is detected on writing
     assert call(kit, path)[-1].line == "430 Flow Failed"
     phone.flows.close(1)
     assert phone.flows.flows() == []
@@ -157,7 +155,7 @@ def test_a_connection_that_has_closed(kit: PolicyKit) -> None:
     assert call(kit, path)[-1].line == "430 Flow Failed"
 
 
-def test_a_phone_that_has_come_back_is_called_by_its_new_connection(kit: PolicyKit) -> None:
+def test_reconnected_phone_is_called_over_its_new_connection(kit: PolicyKit) -> None:
     phone = Connected(kit)
     sent = phone.register()
     kit.answer(sent, 200)
@@ -168,10 +166,10 @@ def test_a_phone_that_has_come_back_is_called_by_its_new_connection(kit: PolicyK
     assert invite.to.flow == phone.flow
 
 
-def test_the_next_worker_answers_by_the_same_connection(kit: PolicyKit) -> None:
+def test_replacement_worker_responds_over_same_connection(kit: PolicyKit) -> None:
     phone = Connected(kit)
     sent = phone.register()
-    assert f";i=tcp-{phone.flow:x}" in str(sent.header("Via"))  # as every version writes it
+    assert f";i=tcp-{phone.flow:x}" in str(sent.header("Via"))  # the same format in every release
     kit.world.start_worker()
     phone.prepare()
     (answer,) = kit.answer(sent, 200)
@@ -179,8 +177,8 @@ def test_the_next_worker_answers_by_the_same_connection(kit: PolicyKit) -> None:
 
 
 @pytest.mark.parametrize("known", [0, 1])
-def test_a_phone_is_called_by_the_listener_that_it_knows(tmp_path: Path, known: int) -> None:
-    """Its REGISTER has come in by one, and gone on by another: the Path names both."""
+def test_phone_is_called_from_listener_it_registered_with(tmp_path: Path, known: int) -> None:
+    """The REGISTER arrived on one listener and left by another, so the Path names both."""
     script = tmp_path / "routing.py"
     script.write_text(POLICY)
     listeners = ["192.0.2.100:5060", "192.0.2.100:5070"]

@@ -1,4 +1,4 @@
-"""What a policy waits for is finished once, in time or as LATE, and resumes that policy alone."""
+"""Tests for async policy operations: each completes once, or as `LATE`, for one policy."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ def invite(number: int) -> bytes:
 
 
 class Asking:
-    """A policy that asks something and answers by what it is told."""
+    """A policy that awaits a `Pending` and replies according to its result."""
 
     def __init__(self) -> None:
         self.asked: list[Pending] = []
@@ -81,7 +81,7 @@ def world_of(tmp_path: Path) -> tuple[World, Asking]:
     return World(tmp_path, policy=policy, capacity=2 * bounds.PENDINGS), policy
 
 
-def test_an_answer_resumes_the_policy(tmp_path):
+def test_result_resumes_the_policy(tmp_path):
     world, policy = world_of(tmp_path)
     (trying,) = world.deliver(invite(1), PHONE)
     assert trying.message.status == 100
@@ -98,7 +98,7 @@ def test_an_answer_resumes_the_policy(tmp_path):
     assert world.count("sipherd:pendings_late") == 0
 
 
-def test_no_answer_in_time_is_late(tmp_path):
+def test_timeout_resumes_policy_with_late(tmp_path):
     world, policy = world_of(tmp_path)
     world.deliver(invite(1), PHONE)
     (answer,) = world.wait(2.0)
@@ -108,7 +108,7 @@ def test_no_answer_in_time_is_late(tmp_path):
     assert world.count("sipherd:pendings_late") == 1
 
 
-def test_answered_before_awaited(tmp_path):
+def test_result_may_arrive_before_await(tmp_path):
     async def policy(request: Request) -> None:
         pending = Pending()
         request.worker.pendings.begin(pending, 1.0, request.worker.now)
@@ -119,8 +119,8 @@ def test_answered_before_awaited(tmp_path):
     assert answer.message.status == 486
 
 
-@pytest.mark.compiled  # to reach a bound takes plain Python long
-def test_too_many_questions_are_late_at_once(tmp_path):
+@pytest.mark.compiled  # reaching the limit is slow in plain Python
+def test_operations_over_limit_are_late_immediately(tmp_path):
     world, policy = world_of(tmp_path)
     for number in range(bounds.PENDINGS):
         world.deliver(invite(number), PHONE)
@@ -130,7 +130,7 @@ def test_too_many_questions_are_late_at_once(tmp_path):
     assert world.count("sipherd:pendings_refused") == 1
 
 
-def test_a_pending_that_nobody_finishes_is_a_mistake(tmp_path):
+def test_awaiting_unstarted_pending_is_a_policy_error(tmp_path):
     async def nobody(request: Request) -> None:
         await Pending()
 
@@ -145,8 +145,8 @@ def test_a_pending_that_nobody_finishes_is_a_mistake(tmp_path):
         assert world.count("sipherd:policy_errors") == 1
 
 
-def test_what_one_policy_awaits_is_for_no_other(tmp_path):
-    """The first would never go on."""
+def test_two_policies_cannot_await_same_pending(tmp_path):
+    """The first policy would never be resumed."""
     shared = Pending()
 
     async def policy(request: Request) -> None:
@@ -161,13 +161,13 @@ def test_what_one_policy_awaits_is_for_no_other(tmp_path):
     assert [*found, world.collect()[-1].message.status] == [100, 500, 486]
 
 
-def test_durations_are_few():
+def test_timeouts_are_rounded_to_few_distinct_values():
     assert {rounded(n / 100) for n in range(1, 1001)} == {n / 10 for n in range(1, 101)}
     assert (rounded(-1.0), rounded(10.4), rounded(1e9)) == (0.1, 10.0, bounds.PENDING_SECONDS)
     assert rounded(20.9) == 21.0
 
 
-def test_errands_reach_their_handler(tmp_path):
+def test_internal_messages_reach_their_handler(tmp_path):
     world = World(tmp_path)
     told: list[bytes] = []
     world.worker.internal_messages[7] = told.append
@@ -178,8 +178,7 @@ def test_errands_reach_their_handler(tmp_path):
     assert [world.count(f"sipherd:internal_{what}") for what in ("messages", "errors")] == [4, 1]
 
 
-# -------------------------------------------------------------------------------------------------
-# Look-ups of policies: bounded, answered once, and never an exception for a network's sake.
+# -- HTTP lookups: limited in number, completed once, and network errors never raise --
 
 
 URL = "http://192.0.2.80/route?to=bob"
@@ -187,7 +186,7 @@ LONGEST = "https://x/".ljust(bounds.URI_BYTES, "y")
 
 
 class AskingTheWeb:
-    """A world whose policy asks, and the questions it has put into the ring."""
+    """A test node whose policy calls `http_get`, with the queries it has put into the ring."""
 
     def __init__(self, folder: Path, has_room: bool = True) -> None:
         self.answers: list[HttpAnswer] = []
@@ -207,7 +206,7 @@ class AskingTheWeb:
         request.reply(486)
 
 
-def test_a_question_becomes_an_answer(tmp_path):
+def test_http_get_returns_matching_result_once(tmp_path):
     asking = AskingTheWeb(tmp_path)
     asking.world.deliver(invite(1), PHONE)
     (question,) = asking.questions
@@ -220,7 +219,7 @@ def test_a_question_becomes_an_answer(tmp_path):
     assert (answer.ok, answer.json(), answer.failure) == (True, {"x": 1}, "")
     assert [sent.line for sent in asking.world.collect()] == ["486 Busy Here"]
     assert (asking.lookups.open, asking.world.worker.pendings.open) == ({}, 0)
-    asking.world.wait(1)  # its deadline
+    asking.world.wait(1)  # past the query's deadline
     assert asking.world.count("sipherd:lookups") == 1
     assert asking.world.count("sipherd:lookup_failures") == 0
 
@@ -230,13 +229,13 @@ class TellingTheWeb(AskingTheWeb):
         await request.http_post(URL, "a,b", timeout=0.25, content_type="text/csv")
 
 
-def test_a_policy_says_what_it_posts_and_how_long_it_waits(tmp_path):
+def test_http_post_passes_body_content_type_and_timeout(tmp_path):
     asking = TellingTheWeb(tmp_path)
     asking.world.deliver(invite(1), PHONE)
     assert asking.questions == [HttpQuestion((7 << 32) + 1, 3, 250, URL, "text/csv", b"a,b")]
 
 
-def test_a_question_has_the_nearest_millisecond_and_never_none(tmp_path):
+def test_timeout_is_rounded_to_milliseconds_and_never_zero(tmp_path):
     asking = AskingTheWeb(tmp_path)
     for seconds in (1.001, 0.0001):
         asking.lookups.ask(URL, None, "", seconds, asking.world.now)
@@ -244,7 +243,7 @@ def test_a_question_has_the_nearest_millisecond_and_never_none(tmp_path):
     assert rounded(bounds.PENDING_SECONDS + 1) == bounds.PENDING_SECONDS
 
 
-def test_what_is_not_answered_in_time_is_forgotten(tmp_path):
+def test_timed_out_lookup_is_discarded(tmp_path):
     asking = AskingTheWeb(tmp_path)
     asking.world.deliver(invite(1), PHONE)
     asking.world.wait(0.4)
@@ -257,7 +256,7 @@ def test_what_is_not_answered_in_time_is_forgotten(tmp_path):
 
 
 @pytest.mark.parametrize("what_is_full", ["the ring", "those who wait"])
-def test_where_too_many_ask_a_question_fails_at_once(tmp_path, what_is_full):
+def test_lookup_fails_immediately_when_queue_is_full(tmp_path, what_is_full):
     asking = AskingTheWeb(tmp_path, has_room=what_is_full != "the ring")
     pendings = asking.world.worker.pendings
     if asking.has_room:
@@ -271,11 +270,11 @@ def test_where_too_many_ask_a_question_fails_at_once(tmp_path, what_is_full):
 
 
 @pytest.mark.parametrize(("status", "ok"), [(199, False), (299, True), (300, False)])
-def test_a_redirection_is_no_success(status, ok):
+def test_only_2xx_http_status_is_ok(status, ok):
     assert HttpAnswer(status).ok is ok
 
 
-def test_a_failure_is_said_in_words(tmp_path):
+def test_lookup_failure_has_a_description(tmp_path):
     asking = AskingTheWeb(tmp_path)
     asking.world.deliver(invite(1), PHONE)
     asking.lookups.answered(encode_answer(asking.questions[0].number, 0, TOO_LARGE))
@@ -284,7 +283,7 @@ def test_a_failure_is_said_in_words(tmp_path):
     assert answer.json("nothing") == "nothing"
 
 
-def test_questions_survive_the_ring():
+def test_http_query_encoding_round_trip():
     for question in (
         HttpQuestion(1, 2, 3, URL),
         HttpQuestion(2**64 - 1, 63, 2**32 - 1, URL, "text/plain", b""),
@@ -306,14 +305,13 @@ def test_questions_survive_the_ring():
         ("http://ü/", None, ""),
     ],
 )
-def test_what_is_no_question_is_the_policys_mistake(url, body, kind):
+def test_invalid_http_query_raises_value_error(url, body, kind):
     check_question(LONGEST, b"x" * bounds.HTTP_QUESTION_BYTES, "x" * 128)
     with pytest.raises(ValueError, match=r"no http|at most|content type"):
         check_question(url, body, kind)
 
 
-# -------------------------------------------------------------------------------------------------
-# SQL questions of a policy: what may be asked, what comes back, and what a policy sees of it.
+# -- SQL queries from a policy: allowed statements, encoding and results --
 
 
 TABLE = """
@@ -344,7 +342,7 @@ def kit(tmp_path: Path) -> Callable[[str], PolicyKit]:
     return made
 
 
-def test_a_policy_reads_a_table(kit):
+def test_sql_query_returns_rows(kit):
     office = kit(SCRIPT)
     for number, line in (
         ("4930123", "200 ok 2 b'192.0.2.51' b'5'"),
@@ -361,7 +359,7 @@ def test_a_policy_reads_a_table(kit):
     assert office.count("sipherd:sql_query_failures") == 1
 
 
-def test_the_database_has_the_time_that_the_policy_gives_it(kit):
+def test_policy_timeout_is_passed_to_database(kit):
     office = kit(
         """
         async def on_request(request):
@@ -393,7 +391,7 @@ def test_the_database_has_the_time_that_the_policy_gives_it(kit):
         "request.sql_query('SELECT :a', a=[1])",
     ],
 )
-def test_a_policy_that_asks_wrongly_is_at_fault(kit, call):
+def test_invalid_sql_call_is_a_policy_error(kit, call):
     office = kit(f"async def on_request(request):\n    await {call}\n")
     (sent,) = office.request("OPTIONS", "sip:1@example.com")
     assert sent.line.startswith("500 ")
@@ -419,7 +417,7 @@ def test_a_policy_that_asks_wrongly_is_at_fault(kit, call):
         ("SELECT 1".ljust(SQL_STATEMENT_BYTES + 1), "letters"),
     ],
 )
-def test_what_is_no_query(statement, reason):
+def test_invalid_query_statement_is_rejected(statement, reason):
     with pytest.raises(ValueError, match=reason):
         encode_query(statement, {}, 1.0)
 
@@ -440,18 +438,18 @@ def test_what_is_no_query(statement, reason):
         ("INSERT INTO routes SELECT 1 INTO outfile :f", "no outfile in it"),
     ],
 )
-def test_what_is_no_change(statement, reason):
+def test_invalid_write_statement_is_rejected(statement, reason):
     with pytest.raises(ValueError, match=reason):
         encode_change(statement, {}, 1.0)
 
 
 @pytest.mark.parametrize("verb", ["INSERT INTO", "replace into", " Update", "DELETE FROM"])
-def test_what_is_a_change(verb):
+def test_insert_replace_update_and_delete_are_accepted(verb):
     statement = f"{verb} routes … :a"
     assert decode_query(encode_change(statement, {"a": 1}, 0.5)) == (0.5, statement, {"a": 1})
 
 
-def test_a_change_that_is_refused_after_its_time_is_one_failure(tmp_path):
+def test_write_that_fails_after_timeout_counts_as_one_failure(tmp_path):
     world = World(tmp_path)
     change = SqlChanging(world.worker.counters)
     world.worker.pendings.begin(change, 1, world.now)
@@ -461,7 +459,7 @@ def test_a_change_that_is_refused_after_its_time_is_one_failure(tmp_path):
     assert world.count("sipherd:sql_query_failures") == 1
 
 
-def test_a_query_has_so_many_values():
+def test_number_of_query_parameters_is_limited():
     for count in (SQL_VALUES, SQL_VALUES + 1):
         values = {f"a{n}": n for n in range(count)}
         statement = "SELECT " + ", ".join(f":{name}" for name in values)
@@ -471,7 +469,7 @@ def test_a_query_has_so_many_values():
         encode_query(statement, values, 1.0)
 
 
-def test_a_value_that_is_too_large_or_a_time_that_is_too_long():
+def test_oversized_value_or_invalid_timeout_is_rejected():
     statement = "SELECT :a".ljust(SQL_STATEMENT_BYTES)
     encode_query(statement, {"a": b"x" * SQL_VALUE_BYTES}, SQL_SECONDS)
     with pytest.raises(ValueError, match="has at most"):
@@ -482,7 +480,7 @@ def test_a_value_that_is_too_large_or_a_time_that_is_too_long():
 
 
 @pytest.mark.parametrize("value", ["é", b"abc", b"\xff", 17, -1, 0.1234567, None, "", b""])
-def test_values_travel(value):
+def test_query_parameter_round_trip(value):
     seconds, statement, values = decode_query(encode_query("with x SELECT :a", {"a": value}, 1.001))
     found = values["a"]
     assert (seconds, statement) == (1.001, "with x SELECT :a")
@@ -490,7 +488,7 @@ def test_values_travel(value):
     assert type(found) is (str if isinstance(value, bytes) else type(value))
 
 
-def test_odd_values():
+def test_surrogate_bool_and_unused_parameters():
     assert decode_query(encode_query("SELECT :a", {"a": "x\udcff"}, 1.0))[2] == {"a": "x?"}
     with pytest.raises(TypeError, match="not True"):
         encode_query("SELECT :a", {"a": True}, 1.0)
@@ -498,7 +496,7 @@ def test_odd_values():
         encode_query("SELECT :a", {"a": 1, "b": 2}, 1.0)
 
 
-def test_a_member_of_an_enumeration_travels_as_its_value():
+def test_enum_member_is_encoded_as_its_value():
     for member in (HTTPStatus.GONE, Enum("Tariff", {"FLAT": "flat"}, type=str).FLAT):
         found = decode_query(encode_query("SELECT :a", {"a": member}, 1.0))[2]["a"]
         assert (found, type(found)) == (member.value, type(member.value))
@@ -507,12 +505,12 @@ def test_a_member_of_an_enumeration_travels_as_its_value():
 @pytest.mark.parametrize(
     "fields", [[], [b"1"], [None, b"x"], [b"1", None], [b"x", b"y"], [b"1", b"x", b"n"]]
 )
-def test_what_is_no_question(fields):
+def test_malformed_encoded_query_is_rejected(fields):
     with pytest.raises(ValueError, match=r"cut short|invalid literal"):
         decode_query(fields)
 
 
-def test_answers():
+def test_storage_result_is_converted_to_sql_result():
     rows: list[Fields] = [[b"a", b"b"], [b"1", None], [b"2", b"x"]]
     answer = answer_of(StorageResult(Status.ANSWERED, rows))
     assert answer == SqlAnswer([{"a": b"1", "b": None}, {"a": b"2", "b": b"x"}])
@@ -527,7 +525,7 @@ def test_answers():
     assert answer_of(LATE).failure == "no answer in time"
 
 
-def test_too_many_rows_are_none(kit):
+def test_too_many_rows_fail_the_query(kit):
     office = kit(
         """
         async def on_request(request):

@@ -1,4 +1,4 @@
-"""Who may take a call that rings at somebody else, and whose telephone has to know Replaces."""
+"""Tests for call pickup: authorization, and which phone gets the INVITE with Replaces."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def kit(tmp_path: Path) -> PolicyKit:
 
 
 def ring(kit: PolicyKit, source: str = ALICE, caller: str = "sip:alice@example.com") -> Message:
-    """Bob's telephone rings; the INVITE that it has got."""
+    """Make Bob's phone ring and return the INVITE that it received."""
     invite = kit.request("INVITE", "sip:bob@example.com", caller=caller, source=source)[-1]
     kit.answer(invite, 180)
     return invite
@@ -64,30 +64,30 @@ def pick_up(kit: PolicyKit, who: str, source: str = CAROL, password: str = "") -
     ("who", "status"),
     [
         ("sip:eve@example.net", "403"),
-        ("sip:carol@192.0.2.100:9", "403"),  # at our address, but not at a port of ours
+        ("sip:carol@192.0.2.100:9", "403"),  # a local address, but not a local port
         ("sip:dave@other.example", "407"),
         ("sip:carol@example.com", "407"),
     ],
 )
-def test_nobody_takes_a_call_without_a_password(kit, who, status):
+def test_pickup_requires_authentication(kit, who, status):
     ring(kit)
     (refused,) = pick_up(kit, who)
     assert refused.startswith(f"{CAROL} {status}")
 
 
-def test_users_of_another_domain_take_none(kit):
+def test_pickup_from_another_domain_gets_403(kit):
     kit.users.passwords["dave"] = "secret"
     ring(kit)
     assert pick_up(kit, "sip:dave@other.example", password="secret")[-1] == f"{CAROL} 403 Forbidden"
 
 
-def test_a_colleague_talks_to_the_caller(kit):
+def test_pickup_of_internal_call_sends_invite_to_caller(kit):
     ring(kit)
     sent = pick_up(kit, "sip:carol@example.com", password="secret")
     assert sent[-1] == f"{ALICE} INVITE sip:alice@{ALICE}"
 
 
-def test_of_the_callers_telephones_it_is_the_one_that_calls(kit):
+def test_pickup_targets_the_phone_that_placed_the_call(kit):
     kit.register("sip:alice@example.com", f"sip:alice@{ALICE}", q="0.1")
     kit.register("sip:alice@example.com", "sip:alice@192.0.2.9:5060", q="1")
     ring(kit)
@@ -95,13 +95,13 @@ def test_of_the_callers_telephones_it_is_the_one_that_calls(kit):
     assert sent[-1] == f"{ALICE} INVITE sip:alice@{ALICE}"
 
 
-def test_a_caller_whose_registration_has_run_out_is_not_called(kit):
+def test_caller_with_expired_registration_is_treated_as_external(kit):
     kit.advance(3_601), kit.register("sip:bob@example.com", f"sip:bob@{BOB}"), ring(kit)
     assert pick_up(kit, "sip:carol@example.com", password="secret")[-1] == f"{CAROL} 180 Ringing"
 
 
 def take_from_outside(kit: PolicyKit) -> tuple[Sent, Sent]:
-    """Carol's own call rings, and then there is the caller's INVITE."""
+    """Pick up an external call as Carol; return the 180 and the INVITE that Carol receives."""
     own = {"caller": "sip:carol@example.com", "source": CAROL, "password": "secret"}
     own["headers"] = {"Record-Route": "<sip:192.0.2.3;lr>, <sip:10.0.0.3;lr>"}
     ringing = kit.request("INVITE", "sip:*8bob@example.com", **own)[-1]
@@ -109,7 +109,7 @@ def take_from_outside(kit: PolicyKit) -> tuple[Sent, Sent]:
     return ringing, invite
 
 
-def test_a_call_from_outside_comes_to_who_takes_it(kit):
+def test_external_call_is_forked_to_picking_phone_with_replaces(kit):
     first = ring(kit, CARRIER, "sip:+4930@carrier.example")
     ringing, invite = take_from_outside(kit)
     assert (ringing.to.hostport, ringing.message.status) == (CAROL.encode(), 180)
@@ -130,7 +130,7 @@ def test_a_call_from_outside_comes_to_who_takes_it(kit):
 
 
 @pytest.mark.parametrize("end", ["answered", "refused", "cancelled"])
-def test_what_has_ended_meanwhile_rings_nowhere_else(kit, end):
+def test_call_that_ended_meanwhile_is_not_forked_to_picking_phone(kit, end):
     carrier = Telephone("carrier", address(CARRIER))
     invite = carrier.request("INVITE", "sip:bob@example.com")
     first = kit.receive(invite, source=CARRIER)[-1]
@@ -144,7 +144,7 @@ def test_what_has_ended_meanwhile_rings_nowhere_else(kit, end):
 
 
 @pytest.mark.parametrize("is_elsewhere", [True, False])
-def test_the_worker_that_has_the_call_rings_the_telephone(kit, is_elsewhere):
+def test_worker_that_owns_call_rings_picking_phone(kit, is_elsewhere):
     call_id, told = ring(kit, CARRIER, "sip:+4930@carrier.example").message.call_id, []
     pick_up(kit, "sip:carol@example.com", password="secret")
     kit.world.worker.hand_over = lambda listener, source, data: told.append(data) or is_elsewhere
@@ -153,15 +153,15 @@ def test_the_worker_that_has_the_call_rings_the_telephone(kit, is_elsewhere):
 
 
 @pytest.mark.parametrize(("user", "taken"), [("carol", True), ("dave", False)])
-def test_who_withholds_his_name_is_known_by_his_password(kit, user, taken):
-    """Dave is of another domain."""
+def test_anonymous_pickup_is_authorized_by_credentials(kit, user, taken):
+    """Dave belongs to another domain."""
     kit.users.passwords["dave"] = "secret"
     kit.register("sip:carol@example.com", f"sip:carol@{CAROL}", path="<sip:192.0.2.70;lr>")
     ring(kit, CARRIER, "sip:+4930@carrier.example")
     aor = f"sip:{user}@" + ("example.com" if taken else "other.example")
     lines = {"Privacy": "id", "Contact": f"<sip:carol@{CAROL}>"}
     uri, nobody = "sip:*8bob@example.com", "sip:anonymous@anonymous.invalid"
-    named = lines | {"P-Preferred-Identity": f"<{aor}>"}  # by which it gets its challenge
+    named = lines | {"P-Preferred-Identity": f"<{aor}>"}  # needed to get the challenge
     asked = kit.request("INVITE", uri, caller=nobody, source=CAROL, headers=named)[-1].message
     name, _, value = credentials(asked, "INVITE", uri, user, "secret").partition(": ")
     lines = (lines if taken else named) | {name: value}
@@ -171,7 +171,7 @@ def test_who_withholds_his_name_is_known_by_his_password(kit, user, taken):
     assert [str(each) for each in kit.advance(0.1)] == rung
 
 
-def test_a_telephone_that_cannot_take_it_is_told_so(kit):
+def test_phone_without_replaces_support_gets_480(kit):
     ring(kit, CARRIER, "sip:+4930@carrier.example")
     _, invite = take_from_outside(kit)
     kit.answer(invite, 420)
@@ -179,7 +179,7 @@ def test_a_telephone_that_cannot_take_it_is_told_so(kit):
 
 
 @pytest.mark.parametrize("contact", ["dave@192.0.2.4:5060", "dave@10.0.0.4"])
-def test_who_has_not_registered_is_called_where_he_calls_from(kit, contact):
+def test_unregistered_picking_phone_is_called_at_its_source(kit, contact):
     kit.users.passwords["dave"] = "secret"
     ring(kit, CARRIER, "sip:+4930@carrier.example")
     dave = "192.0.2.4:5060"
@@ -190,21 +190,21 @@ def test_who_has_not_registered_is_called_where_he_calls_from(kit, contact):
 
 
 @pytest.mark.parametrize("status", [0, 200, 486])
-def test_only_what_rings_is_taken(kit, status):
-    """Nobody calls him, he talks already, or has declined."""
+def test_only_ringing_call_can_be_picked_up(kit, status):
+    """Bob is not being called, has already answered, or has declined."""
     if status:
         kit.answer(kit.request("INVITE", "sip:bob@example.com")[-1], status)
     assert pick_up(kit, "sip:carol@example.com", password="secret")[-1] == f"{CAROL} 404 Not Found"
 
 
-def test_whoever_calls_somebody_is_not_taken_himself(kit):
+def test_outgoing_call_of_user_cannot_be_picked_up(kit):
     kit.users.passwords["bob"] = "secret"
     call = {"caller": "sip:bob@example.com", "source": BOB, "password": "secret"}
     kit.answer(kit.request("INVITE", "sip:alice@example.com", **call)[-1], 180)
     assert pick_up(kit, "sip:carol@example.com", password="secret")[-1] == f"{CAROL} 404 Not Found"
 
 
-def test_where_nobody_has_a_password_colleagues_take_calls_as_well(tmp_path):
+def test_pickup_works_within_domain_without_authentication(tmp_path):
     kit = kit_of(tmp_path, profiles=[])
     kit.register("sip:bob@example.com", f"sip:bob@{BOB}")
     ring(kit, CARRIER, "sip:+4930@carrier.example")
@@ -212,12 +212,12 @@ def test_where_nobody_has_a_password_colleagues_take_calls_as_well(tmp_path):
     assert [str(each) for each in kit.advance(0.1)] == [f"{CAROL} INVITE sip:carol@{CAROL}"]
 
 
-def test_without_tracked_calls_there_is_none_to_take(tmp_path):
+def test_pickup_finds_nothing_without_dialog_tracking(tmp_path):
     kit = kit_of(tmp_path)
     assert pick_up(kit, "sip:carol@example.com")[-1] == f"{CAROL} 404 Not Found"
 
 
-def test_what_rings_elsewhere_by_now_is_taken_from_there(kit):
+def test_rerouted_call_is_picked_up_from_its_new_callee(kit):
     kit.register("sip:voicemail@example.com", "sip:voicemail@192.0.2.20:5070")
     invite = ring(kit)
     later = kit.advance(20.1)[-1]
@@ -228,8 +228,8 @@ def test_what_rings_elsewhere_by_now_is_taken_from_there(kit):
     assert b";from-tag=callee-5070;" in taken.named(b"Replaces")[0]
 
 
-def test_a_large_table_is_read_in_parts(kit, monkeypatch):
-    """Other calls have their turn meanwhile."""
+def test_large_dialog_table_is_scanned_in_batches(kit, monkeypatch):
+    """Other calls are processed between the batches."""
     monkeypatch.setattr(call_pickup, "RECORDS", max(1, kit.world.dialog_table.bucket_mask // 400))
     ring(kit)
     sent = pick_up(kit, "sip:carol@example.com", password="secret")

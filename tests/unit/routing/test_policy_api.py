@@ -1,4 +1,4 @@
-"""What a policy may do to a request and to the replies, seen on the wire."""
+"""Tests for the policy API on requests and responses, checked on the wire."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ def relayed(kit: PolicyKit) -> bytes:
 TO_BOB = "request.relay([target_for(b'sip:bob@192.0.2.2')])\n"
 
 
-def test_nothing_changed_is_nothing_changed(kit: Make) -> None:
+def test_unmodified_headers_are_forwarded_verbatim(kit: Make) -> None:
     sent = relayed(kit(TO_BOB))
     ours = sent.split(b"\r\n")[2:]
     theirs = as_datagram(INVITE).split(b"\r\n")[1:]
@@ -102,7 +102,7 @@ HOSTILE = [b"a\r\nVia: x", b"a\nb", b"a\rb", b"a\0b", b"\x7f"]
         "request.reply(200, headers={})",
     ],
 )
-def test_what_would_break_a_message_is_refused(kit: Make, call: str, value: bytes) -> None:
+def test_control_characters_in_values_are_rejected(kit: Make, call: str, value: bytes) -> None:
     office = kit(
         f"try:\n    {call.format(repr(value))}\nexcept ValueError:\n    request.reply(299)\n"
     )
@@ -116,13 +116,13 @@ def test_what_would_break_a_message_is_refused(kit: Make, call: str, value: byte
         *("Route", "Record-Route", "l"),
     ],
 )
-def test_what_the_core_owns_is_not_changed_as_a_header(kit: Make, name: str) -> None:
+def test_core_headers_cannot_be_added_or_removed(kit: Make, name: str) -> None:
     for verb in (f"add_header(b'{name}', b'x')", f"remove_header(b'{name}')"):
         assert one(kit(f"request.{verb}").receive(INVITE), "500")
 
 
 @pytest.mark.parametrize(("more", "sent"), [(0, "INVITE"), (1, "500")])
-def test_added_headers_are_bounded(kit: Make, more: int, sent: str) -> None:
+def test_added_headers_are_limited_in_number_and_size(kit: Make, more: int, sent: str) -> None:
     half = bounds.CHANGED_BYTES // 2 - len("X: \r\n")
     for sizes in ([1] * (bounds.CHANGED_LINES + more), [half, half + more]):
         office = kit(f"for size in {sizes}:\n    request.add_header('X', '\\t' * size)\n{TO_BOB}")
@@ -139,18 +139,18 @@ def test_added_headers_are_bounded(kit: Make, more: int, sent: str) -> None:
         ("port=5070", "sip:bob:secret@example.com:5070;user=phone"),
     ],
 )
-def test_parts_of_the_request_uri_change(kit: Make, change: str, uri: str) -> None:
+def test_change_uri_replaces_parts_of_request_uri(kit: Make, change: str, uri: str) -> None:
     office = kit(f"request.change_uri({change})\nrequest.reply(299, request.uri.raw.decode())\n")
     assert one(office.receive(INVITE), "299").line == f"299 {uri}"
 
 
 @pytest.mark.parametrize("user", [b"a@evil.example", b"a;b?c@d", b"a b", b"%zz", b"a:b"])
-def test_a_user_that_would_be_read_as_something_else_is_refused(kit: Make, user: bytes) -> None:
+def test_user_with_uri_delimiters_is_rejected(kit: Make, user: bytes) -> None:
     office = kit(f"request.change_uri(user={user!r})\nrequest.reply(299)\n")
     assert one(office.receive(INVITE), "500")
 
 
-def test_a_changed_request_uri_is_looked_up_and_relayed(kit: Make) -> None:
+def test_changed_request_uri_is_looked_up_and_relayed(kit: Make) -> None:
     office = kit("request.change_uri(user=b'carol')\nrequest.relay(request.lookup() or None)\n")
     office.register("sip:carol@example.com", "sip:carol@192.0.2.3:5060")
     sent = one(office.receive(INVITE), "INVITE")
@@ -163,19 +163,19 @@ RENAMED = (
 )
 
 
-def test_from_and_to_change_downstream_and_are_themselves_again_upstream(kit: Make) -> None:
+def test_changed_from_and_to_are_restored_in_responses(kit: Make) -> None:
     office = kit(RENAMED)
     invite = one(office.receive(INVITE), "INVITE")
     assert b'\r\nf: "Sales \\"north\\"" <sip:+4930@example.com>;tag=a1;x=y\r\n' in invite.data
     assert b"\r\nTo: <sip:bob@intern.example.com>;p=q\r\n" in invite.data
     for status, times in ((180, 1), (200, 2)):
-        for _ in range(times):  # a 2xx that is repeated as well
+        for _ in range(times):  # also in a retransmitted 2xx
             up = one(office.answer(invite, status), str(status))
             assert up.header("From") == '"Alice \\"A\\" B" <sip:alice@example.com>;tag=a1;x=y'
             assert up.header("To") == "<sip:bob@example.com>;p=q;tag=callee-5060"
 
 
-def test_a_failure_has_the_callers_from_too(kit: Make) -> None:
+def test_from_and_to_are_restored_in_failure_response(kit: Make) -> None:
     office = kit(RENAMED)
     invite = one(office.receive(INVITE), "INVITE")
     up = office.answer(invite, 486)
@@ -183,7 +183,7 @@ def test_a_failure_has_the_callers_from_too(kit: Make) -> None:
     assert one(up, "486").header("To") == "<sip:bob@example.com>;p=q;tag=callee-5060"
 
 
-def test_each_side_of_a_call_goes_on_with_the_names_that_it_knows(kit: Make) -> None:
+def test_in_dialog_requests_use_from_and_to_known_to_each_party(kit: Make) -> None:
     renamed = textwrap.indent(f"request.record_route()\n{RECORDED}{RENAMED}", "    ")
     office = kit(f"if request.in_dialog:\n    request.relay()\nelse:\n{renamed}")
     invite = one(office.answer(one(office.receive(INVITE), "INVITE"), 404), "INVITE")
@@ -210,7 +210,7 @@ def test_each_side_of_a_call_goes_on_with_the_names_that_it_knows(kit: Make) -> 
         (("display='x', user='5'", "uri='sip:b@example.net'"), '"x" <sip:b@example.net>'),
     ],
 )
-def test_each_change_of_a_name_goes_on_from_the_one_before(kit, changes, name):
+def test_successive_from_and_to_changes_accumulate(kit, changes, name):
     lines = "request.change_to('Alice \"A\" B', 'sip:alice@example.com')\n"
     for each in changes:
         lines += f"request.change_from({each})\nrequest.change_to({each})\n"
@@ -220,13 +220,13 @@ def test_each_change_of_a_name_goes_on_from_the_one_before(kit, changes, name):
 
 
 @pytest.mark.parametrize("work", ["change_from(display=b'x')", "create_dialog()"])
-def test_who_has_set_up_a_dialog_stays_the_same(tmp_path: Path, work: str) -> None:
+def test_change_from_and_create_dialog_fail_in_dialog(tmp_path: Path, work: str) -> None:
     office = with_policy(tmp_path, f"request.{work}\nrequest.reply(299)", profiles=[])
     text = INVITE.replace(";p=q", ";tag=there")
     assert one(office.receive(text), "500")
 
 
-# -- time -----------------------------------------------------------------------------------------
+# -- Timeouts -------------------------------------------------------------------------------------
 
 PATIENT = (
     "outcome = await request.relay([target_for(b'sip:bob@192.0.2.2')], timeout=20)\n"
@@ -240,7 +240,7 @@ def lines(sent: list[Sent]) -> list[str]:
 
 
 @pytest.mark.parametrize("name", ["P-Asserted-Identity", "P-Preferred-Identity", "Remote-Party-ID"])
-def test_a_stranger_names_nobody_but_himself(kit: Make, name: str) -> None:
+def test_remove_identity_strips_asserted_identity_headers(kit: Make, name: str) -> None:
     made = kit(f"if request.has_identity:\n    request.remove_identity()\n{TO_BOB}")
     said = INVITE.replace("X-Odd:", f"{name}: <sip:boss@example.com>\n    X-Odd:")
     assert b"boss" in one(kit(TO_BOB).receive(said), "INVITE").data
@@ -258,7 +258,7 @@ def test_a_stranger_names_nobody_but_himself(kit: Make, name: str) -> None:
         ("Call-Info: <http://x/a.png>;purpose=icon, <sip:x>;Intercom=true", "purpose=icon"),
     ],
 )
-def test_no_stranger_listens_to_a_room(kit: Make, line: str, left: str | None) -> None:
+def test_remove_auto_answer_strips_intercom_headers(kit: Make, line: str, left: str | None) -> None:
     office = kit("assert request.remove_auto_answer() == 2\n" + TO_BOB)
     lines = f"{line}\n    {line}\n    Alert-Info: <tone>,<bell>\n    X-Odd:"
     sent = one(office.receive(INVITE.replace("X-Odd:", lines, 1)), "INVITE").message
@@ -275,7 +275,7 @@ def test_no_stranger_listens_to_a_room(kit: Make, line: str, left: str | None) -
         ("remove_header('Subject')", 3, [b"<a>, <b>"]),
     ],
 )
-def test_a_ring_tone_stays_as_the_policy_has_set_it(
+def test_remove_auto_answer_keeps_alert_info_set_by_policy(
     kit: Make, change: str, removed: int, left: list
 ) -> None:
     office = kit(f"request.{change}\nassert request.remove_auto_answer() == {removed}\n{TO_BOB}")
@@ -284,7 +284,7 @@ def test_a_ring_tone_stays_as_the_policy_has_set_it(
     assert one(office.receive(invite), "INVITE").message.named(b"Alert-Info") == left
 
 
-def test_what_rings_too_long_is_cancelled(kit: Make) -> None:
+def test_ringing_branch_is_cancelled_on_timeout(kit: Make) -> None:
     office = kit(PATIENT)
     invite = one(office.receive(INVITE), "INVITE")
     office.answer(invite, 180)
@@ -298,7 +298,7 @@ def test_what_rings_too_long_is_cancelled(kit: Make) -> None:
     assert office.world.left() == (0, 0, 0)
 
 
-def test_a_dead_phone_does_not_hold_up_what_comes_after_it(kit: Make) -> None:
+def test_unresponsive_phone_does_not_delay_next_relay(kit: Make) -> None:
     office = kit(PATIENT)
     one(office.receive(INVITE), "INVITE")
     (voicemail,) = [each for each in office.advance(20.1) if "voicemail" in each.line]
@@ -307,7 +307,7 @@ def test_a_dead_phone_does_not_hold_up_what_comes_after_it(kit: Make) -> None:
     assert office.world.left() == (0, 0, 0)
 
 
-def test_a_cancelled_phone_that_answers_all_the_same_gets_the_call(kit: Make) -> None:
+def test_2xx_from_cancelled_branch_wins_the_call(kit: Make) -> None:
     office = kit(PATIENT)
     invite = one(office.receive(INVITE), "INVITE")
     office.answer(invite, 180)
@@ -319,14 +319,14 @@ def test_a_cancelled_phone_that_answers_all_the_same_gets_the_call(kit: Make) ->
     ]
 
 
-def test_nobody_answers_and_the_policy_gives_up(kit: Make) -> None:
+def test_relay_timeout_yields_408(kit: Make) -> None:
     office = kit("await request.relay([target_for(b'sip:bob@192.0.2.2')], timeout=5)\n")
-    office.world.worker.answer_time = 60  # for policies that say nothing of it
+    office.world.worker.answer_time = 60  # the default when a relay has no timeout
     one(office.receive(INVITE), "INVITE")
     assert one(office.advance(5.1), "408")
 
 
-def test_a_time_limit_is_for_all_phones_together(kit: Make) -> None:
+def test_timeout_covers_all_branches_together(kit: Make) -> None:
     office = kit("await request.relay(request.lookup(), silence=2, timeout=5)\n")
     for number, q in ((2, "1.0"), (3, "1.0"), (4, "0.5")):
         office.register("sip:bob@example.com", f"sip:bob@192.0.2.{number}:5060", q=q)
@@ -336,7 +336,7 @@ def test_a_time_limit_is_for_all_phones_together(kit: Make) -> None:
     assert "192.0.2.4" not in str(lines(sent))
 
 
-def test_the_outcome_has_the_response(kit: Make) -> None:
+def test_outcome_includes_the_response(kit: Make) -> None:
     office = kit(
         "outcome = await request.relay([target_for(b'sip:bob@192.0.2.2')])\n"
         "contact = outcome.response.named(b'contact')[0]\n"
@@ -348,7 +348,7 @@ def test_the_outcome_has_the_response(kit: Make) -> None:
     assert one(office.answer(moved, 486), "486"), "and the caller hears of no redirection"
 
 
-def test_the_first_gateway_that_answers_wins(kit: Make) -> None:
+def test_first_2xx_wins_and_cancels_other_branches(kit: Make) -> None:
     office = kit(
         "await request.relay([target_for(b'sip:1@192.0.2.%d' % n) for n in (50, 51, 52)])\n"
     )
@@ -362,7 +362,7 @@ def test_the_first_gateway_that_answers_wins(kit: Make) -> None:
     ]
 
 
-def test_who_rings_too_long_does_not_hear_why_others_were_cancelled(kit: Make) -> None:
+def test_timeout_cancel_does_not_inherit_earlier_reason(kit: Make) -> None:
     office = kit(
         "await request.relay([target_for(b'sip:1@192.0.2.%d' % n) for n in (50, 51)])\n"
         "await request.relay([target_for(b'sip:1@192.0.2.52')], timeout=5)\n"
@@ -376,7 +376,7 @@ def test_who_rings_too_long_does_not_hear_why_others_were_cancelled(kit: Make) -
     assert one(office.advance(5.2), "CANCEL sip:1@192.0.2.52").header("Reason") is None
 
 
-def test_a_policy_sleeps(kit: Make) -> None:
+def test_sleep_delays_the_policy(kit: Make) -> None:
     office = kit("await request.sleep(100)\nrequest.reply(480)\n")
     assert lines(office.receive(INVITE)) == ["192.0.2.1:5060 100 Trying"]
     assert office.advance(99.9) == []
@@ -384,7 +384,7 @@ def test_a_policy_sleeps(kit: Make) -> None:
 
 
 @pytest.mark.parametrize("has_relayed", [False, True])
-def test_who_hangs_up_on_a_sleeping_policy_is_told_at_once(kit: Make, has_relayed: bool) -> None:
+def test_cancel_during_sleep_gets_487_immediately(kit: Make, has_relayed: bool) -> None:
     office = kit(RECORDED * has_relayed + "await request.sleep(3)\nrequest.relay()\n")
     sent = office.receive(INVITE)
     if has_relayed:
@@ -394,7 +394,7 @@ def test_who_hangs_up_on_a_sleeping_policy_is_told_at_once(kit: Make, has_relaye
 
 
 @pytest.mark.parametrize(("end", "heard"), [("reply(486)", [486]), ("drop()", [])])
-def test_a_policy_may_go_on_after_the_end(kit: Make, end: str, heard: list[int]) -> None:
+def test_policy_may_continue_after_reply_or_drop(kit: Make, end: str, heard: list[int]) -> None:
     office = kit(f"request.{end}\nawait request.sleep(1)\nrequest.log('over')\n")
     assert [each.message.status for each in office.receive(INVITE)] == heard
     assert office.world.left()[0] == 0
@@ -402,13 +402,13 @@ def test_a_policy_may_go_on_after_the_end(kit: Make, end: str, heard: list[int])
     assert office.log[-1].startswith("over")
 
 
-def test_a_policy_may_drop_what_it_has_thought_about(kit: Make) -> None:
+def test_policy_may_drop_request_after_await(kit: Make) -> None:
     office = kit("await request.sleep(1)\nrequest.drop()\n")
     office.receive(INVITE)
     assert (office.advance(1.1), office.world.left()[0]) == ([], 0)
 
 
-def test_values_last_as_long_as_the_request(kit: Make) -> None:
+def test_request_values_persist_across_await(kit: Make) -> None:
     office = kit(
         "assert request.values == {}\n"
         "request.values['tries'] = 1\n"
@@ -429,7 +429,7 @@ def test_values_last_as_long_as_the_request(kit: Make) -> None:
         "sql_execute('DELETE FROM nothing')",
     ],
 )
-def test_a_policy_that_never_comes_to_an_end_is_ended(kit: Make, work: str) -> None:
+def test_policy_with_too_many_awaits_is_stopped(kit: Make, work: str) -> None:
     office = kit(f"for _ in range(1_000):\n    await request.{work}\nrequest.reply(480)\n")
     sent = office.receive(INVITE) + office.advance(60)
     assert "192.0.2.1:5060 500 Server Internal Error" in lines(sent)
@@ -455,7 +455,7 @@ G729
 """
 
 
-def test_a_policy_reads_what_the_caller_says_of_his_media(kit: Make) -> None:
+def test_policy_reads_sdp_of_request(kit: Make) -> None:
     office = kit(
         "said = request.description\nrequest.reply(299, f'{said.codecs} {said.is_hold}')\n"
     )
@@ -484,7 +484,9 @@ def test_a_policy_reads_what_the_caller_says_of_his_media(kit: Make) -> None:
         ),
     ],
 )
-def test_another_body_goes_on(kit: Make, given: str, length: str, kind: str, body: bytes) -> None:
+def test_replaced_body_is_forwarded(
+    kit: Make, given: str, length: str, kind: str, body: bytes
+) -> None:
     office = kit(f"request.replace_body({given})\nrequest.add_header('X-New', 'one')\n" + TO_BOB)
     sent = one(office.receive(WITH_BODY.strip().replace("\n", "\r\n")), "INVITE")
     assert sent.message.body == body
@@ -492,7 +494,7 @@ def test_another_body_goes_on(kit: Make, given: str, length: str, kind: str, bod
     assert sent.header("X-New") == "one"
 
 
-def test_a_body_where_there_was_none_says_what_it_is(kit: Make) -> None:
+def test_added_body_needs_content_type(kit: Make) -> None:
     office = kit("request.replace_body('hello', 'text/plain')\n" + TO_BOB)
     sent = one(office.receive(INVITE), "INVITE")
     assert (sent.message.body, sent.header("Content-Type")) == (b"hello", "text/plain")
@@ -517,7 +519,7 @@ def replying(body: str) -> str:
     return "\ndef on_reply(request, reply):\n" + textwrap.indent(textwrap.dedent(body), "    ")
 
 
-def test_replies_are_changed_on_their_way_up(kit: Make) -> None:
+def test_on_reply_changes_forwarded_responses(kit: Make) -> None:
     office = kit(
         RECORDED,
         replying(
@@ -546,8 +548,8 @@ def test_replies_are_changed_on_their_way_up(kit: Make) -> None:
 
 
 @pytest.mark.parametrize("kind", ["", ", 'application/sdp'"])
-def test_a_reply_goes_on_with_another_body(kit: Make, kind: str) -> None:
-    """Its type stays, if the policy says none."""
+def test_on_reply_replaces_body(kit: Make, kind: str) -> None:
+    """The Content-Type is kept unless the policy gives one."""
     office = kit(RECORDED, replying(f"reply.replace_body('v=0'{kind})"))
     had = {} if kind else {"Content-Type": "application/sdp"}
     up = one(office.answer(one(office.receive(INVITE), "INVITE"), 200, headers=had), "200")
@@ -555,7 +557,7 @@ def test_a_reply_goes_on_with_another_body(kit: Make, kind: str) -> None:
     assert up.header("Content-Type") == "application/sdp"
 
 
-def test_a_reliable_provisional_response_is_not_kept_back(kit: Make) -> None:
+def test_reliable_provisional_response_cannot_be_dropped(kit: Make) -> None:
     office = kit(RECORDED, replying("reply.drop()"))
     invite = one(office.receive(INVITE), "INVITE")
     assert office.answer(invite, 183) == []
@@ -563,7 +565,7 @@ def test_a_reliable_provisional_response_is_not_kept_back(kit: Make) -> None:
 
 
 @pytest.mark.parametrize("status", [200, 486])
-def test_the_end_is_seen_when_it_goes_up_and_cannot_be_dropped(kit: Make, status: int) -> None:
+def test_final_response_reaches_on_reply_but_cannot_be_dropped(kit: Make, status: int) -> None:
     office = kit(RECORDED, replying("reply.add_header(b'X-Seen', b'1')\nreply.drop()"))
     invite = one(office.receive(INVITE), "INVITE")
     up = one(office.answer(invite, status), str(status))
@@ -571,34 +573,34 @@ def test_the_end_is_seen_when_it_goes_up_and_cannot_be_dropped(kit: Make, status
     assert office.count("sipherd:policy_errors") == 1
 
 
-def test_what_on_reply_does_not_await_is_not_the_next_policys_fault(kit: Make) -> None:
+def test_unawaited_coroutine_in_on_reply_does_not_fail_next_request(kit: Make) -> None:
     office = kit(TO_BOB, "\nasync def note(reply):\n    pass\n" + replying("note(reply)"))
     office.answer(one(office.receive(INVITE), "INVITE"), 200)
     assert one(office.request("MESSAGE", "sip:bob@example.com"), "MESSAGE")
 
 
-def test_a_reload_may_take_on_reply_away_while_it_rings(kit: Make) -> None:
+def test_reload_may_remove_on_reply_during_ringing(kit: Make) -> None:
     office = kit(RECORDED, replying("reply.drop()"))
     invite = one(office.receive(INVITE), "INVITE")
     office.world.worker.on_reply = None
     assert (lines(office.answer(invite, 180)), office.log) == (["192.0.2.1:5060 180 Answer"], [])
 
 
-def test_on_reply_is_a_plain_function(kit: Make) -> None:
+def test_on_reply_must_not_be_async(kit: Make) -> None:
     with pytest.raises(ConfigError, match="plain `def`"):
         kit("pass\n", "\nasync def on_reply(request, reply):\n    pass\n")
 
 
-# -- mistakes -------------------------------------------------------------------------------------
+# -- Policy errors --------------------------------------------------------------------------------
 
 
-def test_an_operator_hears_of_a_policy_that_gives_no_answer(kit: Make) -> None:
+def test_policy_without_response_yields_500_and_is_logged(kit: Make) -> None:
     office = kit("pass\n")
     assert one(office.receive(INVITE), "500")
     assert office.log == ["policy gave no answer {'method': 'INVITE'}"]
 
 
-def test_a_mistake_is_explained_once_and_counted_each_time(kit: Make) -> None:
+def test_policy_error_logs_traceback_once_and_is_always_counted(kit: Make) -> None:
     office = kit(
         "if request.method == 'OPTIONS':\n    {}[0]\nraise KeyError(request.message.cseq)\n"
     )
@@ -630,7 +632,7 @@ for number in (50, 51):
 """
 
 
-def test_a_silent_gateway_is_left_for_the_next(kit: Make) -> None:
+def test_response_timeout_fails_over_to_next_gateway(kit: Make) -> None:
     office = kit(FAILOVER)
     first = one(office.receive(INVITE), "INVITE")
     second = next(each for each in office.advance(5.1) if "51" in str(each))
@@ -643,7 +645,7 @@ def test_a_silent_gateway_is_left_for_the_next(kit: Make) -> None:
     assert office.world.left() == (0, 0, 0)
 
 
-def test_a_name_that_is_looked_up_for_too_long_is_left_as_well(kit: Make) -> None:
+def test_slow_dns_lookup_counts_against_response_timeout(kit: Make) -> None:
     office = kit(FAILOVER.replace("192.0.2.%d", "gw%d.example.net"))
     names = {b"gw%d.example.net" % n: (address(f"192.0.2.{n}:5060"),) for n in (50, 51)}
     office.world.names, office.world.dns_waits = names, True
@@ -653,7 +655,7 @@ def test_a_name_that_is_looked_up_for_too_long_is_left_as_well(kit: Make) -> Non
     assert lines(office.world.collect()) == ["192.0.2.51:5060 INVITE sip:1@gw51.example.net"]
 
 
-def test_a_message_is_not_sent_once_its_time_is_over(kit: Make) -> None:
+def test_message_is_not_sent_after_its_timeout(kit: Make) -> None:
     office = kit(FAILOVER.replace("192.0.2.%d", "gw%d.example.net").replace("silence", "timeout"))
     office.world.names = {b"gw50.example.net": (address("192.0.2.50:5060"),)}
     office.world.dns_waits = True
@@ -663,7 +665,7 @@ def test_a_message_is_not_sent_once_its_time_is_over(kit: Make) -> None:
     assert office.world.collect() == []
 
 
-def test_what_a_policy_takes_away_is_no_longer_required(kit: Make) -> None:
+def test_removed_proxy_require_is_not_enforced(kit: Make) -> None:
     needs = {"Proxy-Require": "telepathy"}
     for work, line in (
         ("remove_header('Proxy-Require')", "MESSAGE"),
@@ -673,7 +675,7 @@ def test_what_a_policy_takes_away_is_no_longer_required(kit: Make) -> None:
         assert one(office.request("MESSAGE", "sip:bob@example.com", headers=needs), line)
 
 
-def test_a_relay_has_the_silence_that_it_is_given(kit: Make) -> None:
+def test_response_timeout_applies_only_to_its_own_relay(kit: Make) -> None:
     office = kit(
         "await request.relay([target_for(b'sip:1@192.0.2.50')], silence=1)\n"
         "await request.relay([target_for(b'sip:1@192.0.2.51')])\n"
@@ -683,7 +685,7 @@ def test_a_relay_has_the_silence_that_it_is_given(kit: Make) -> None:
     assert {each.line.partition(" ")[0] for each in office.advance(9)} == {"INVITE"}
 
 
-def test_a_silent_address_gets_no_message_that_the_next_one_has(kit: Make) -> None:
+def test_message_is_not_retransmitted_to_address_after_failover(kit: Make) -> None:
     office = kit("await request.relay([target_for(b'sip:1@gw.example.net')], silence=1)\n")
     places = address("192.0.2.50:5060"), address("192.0.2.51:5060")
     office.world.names = {b"gw.example.net": places}
@@ -692,8 +694,8 @@ def test_a_silent_address_gets_no_message_that_the_next_one_has(kit: Make) -> No
     assert {each.to for each in office.advance(0.8)} == {places[1]}
 
 
-def test_what_has_come_back_leaves_room_for_phones_that_are_tried_later(kit: Make) -> None:
-    """Registered at each other they would multiply (RFC 5393 §5.3)."""
+def test_spiralled_request_reserves_max_breadth_for_later_q_groups(kit: Make) -> None:
+    """Contacts that point at each other would otherwise amplify the request (RFC 5393 §5.3)."""
     office = kit("request.relay(request.lookup())\n")
     for number, q in ((2, "1.0"), (3, "0.5")):
         office.register("sip:bob@example.com", f"sip:bob@192.0.2.{number}:5060", q=q)
@@ -703,7 +705,7 @@ def test_what_has_come_back_leaves_room_for_phones_that_are_tried_later(kit: Mak
     assert [each.header("Max-Breadth") for each in sent] == ["60", "30"]
 
 
-def test_each_address_of_a_name_has_its_own_silence(kit: Make) -> None:
+def test_each_resolved_address_has_its_own_response_timeout(kit: Make) -> None:
     office = kit("await request.relay([target_for(b'sip:1@gw.example.net')], silence=4)\n")
     places = address("192.0.2.50:5060"), address("192.0.2.51:5060")
     office.world.names = {b"gw.example.net": places}
@@ -716,10 +718,10 @@ def test_each_address_of_a_name_has_its_own_silence(kit: Make) -> None:
 
 
 @pytest.mark.parametrize(("status", "hangs_up", "told"), [(500, False, "500"), (503, True, "487")])
-def test_only_503_leads_to_the_next_address(
+def test_only_503_fails_over_to_next_address(
     kit: Make, status: int, hangs_up: bool, told: str
 ) -> None:
-    """RFC 3263 §4.3: who answers anything else is there."""
+    """Any other response shows that the server is up (RFC 3263 §4.3)."""
     office = kit("await request.relay([target_for(b'sip:1@gw.example.net')])\n")
     office.world.names = {
         b"gw.example.net": (address("192.0.2.50:5060"), address("192.0.2.51:5060"))
@@ -732,8 +734,8 @@ def test_only_503_leads_to_the_next_address(
     assert [each.line.partition(" ")[0] for each in sent] == ["ACK", told]
 
 
-def test_the_second_address_may_ring_for_long(kit: Make) -> None:
-    """And is heard once the transaction with the first one is forgotten."""
+def test_second_address_may_ring_for_a_long_time(kit: Make) -> None:
+    """Its 200 is still forwarded after the first address's transaction has been removed."""
     office = kit("request.relay([target_for('sip:1@gw.example.net')])\n")
     office.world.names = {
         b"gw.example.net": (address("192.0.2.50:5060"), address("192.0.2.51:5060"))
@@ -745,7 +747,7 @@ def test_the_second_address_may_ring_for_long(kit: Make) -> None:
     assert one(office.answer(second, 200), "200").to == address("192.0.2.1:5060")
 
 
-def test_a_message_that_somebody_has_goes_to_nobody_else(kit: Make) -> None:
+def test_delivered_message_is_not_sent_to_name_resolved_later(kit: Make) -> None:
     office = kit(
         "request.relay([target_for(f'sip:1@{at}') for at in ('gw.example.net', '192.0.2.2')])"
     )
@@ -756,7 +758,7 @@ def test_a_message_that_somebody_has_goes_to_nobody_else(kit: Make) -> None:
     assert office.world.collect() == []
 
 
-def test_calls_alone_have_a_time_to_be_answered(kit: Make) -> None:
+def test_default_ring_timeout_applies_only_to_invite(kit: Make) -> None:
     office = kit(TO_BOB)
     office.world.worker.answer_time = 3
     message = one(office.request("MESSAGE", "sip:bob@example.com"), "MESSAGE")
@@ -765,7 +767,7 @@ def test_calls_alone_have_a_time_to_be_answered(kit: Make) -> None:
     assert one(office.answer(message, 200), "200")
 
 
-def test_silence_leaves_who_rings_alone_and_goes_on_to_the_next_group(kit: Make) -> None:
+def test_response_timeout_spares_ringing_branch_then_tries_next_group(kit: Make) -> None:
     office = kit("await request.relay(request.lookup(), silence=5)\n")
     for number, q in ((2, "1.0"), (3, "1.0"), (4, "0.5")):
         office.register("sip:bob@example.com", f"sip:bob@192.0.2.{number}:5060", q=q)
@@ -804,8 +806,8 @@ NAMING = """
 
 
 @pytest.mark.parametrize("as_given", [str, str.encode])
-def test_names_and_values_are_text_or_bytes(as_given: type, tmp_path: Path) -> None:
-    """What a policy gives may be either; what it gets from the network is bytes."""
+def test_api_accepts_str_or_bytes(as_given: type, tmp_path: Path) -> None:
+    """A policy may pass str or bytes; values from the network are always bytes."""
     script = tmp_path / "routing.py"
     script.write_text(f"as_given = {as_given.__qualname__}\nasync def on_request(request):{NAMING}")
     gateways = {"carriers": {"members": {"north": {"uri": "sip:192.0.2.50"}}}}
@@ -818,12 +820,12 @@ def test_names_and_values_are_text_or_bytes(as_given: type, tmp_path: Path) -> N
     assert office.log == []
 
 
-def test_a_target_is_named_by_text(kit: Make) -> None:
+def test_target_for_accepts_str(kit: Make) -> None:
     office = kit("request.relay([target_for('sip:1@example.net', next_hop='sip:192.0.2.7')])\n")
     assert str(one(office.receive(INVITE), "INVITE")) == "192.0.2.7:5060 INVITE sip:1@example.net"
 
 
-def test_a_policy_has_every_status_and_every_level(kit: Make) -> None:
+def test_policy_may_use_every_status_and_log_level(kit: Make) -> None:
     levels = ("debug", "info", "warning", "error")
     logs = "".join(f"request.log('Said', '{level}', method='own')\n" for level in levels)
     office = kit(logs + "for status in (100, 199, 699):\n    request.reply(status)\n")
@@ -834,7 +836,7 @@ def test_a_policy_has_every_status_and_every_level(kit: Make) -> None:
 
 
 @pytest.mark.parametrize("text", ["'{}'", "b'{}'"])
-def test_answers_are_text_or_bytes(kit: Make, text: str) -> None:
+def test_reply_accepts_str_or_bytes(kit: Make, text: str) -> None:
     words = [text.format(each) for each in ("Too many", "X: Y\\r\\n", " Why\\n")]
     answer = one(kit("request.reply(486, {}, {}, {})\n".format(*words)).receive(INVITE), "486")
     assert answer.line == "486 Too many"
@@ -842,7 +844,7 @@ def test_answers_are_text_or_bytes(kit: Make, text: str) -> None:
     assert answer.message.body == b" Why\n"
 
 
-# -- who asks, and from where ---------------------------------------------------------------------
+# -- Identity and source of a request -------------------------------------------------------------
 
 
 SEEN = """
@@ -863,7 +865,7 @@ SIGNED = 'Proxy-Authorization: Digest username="a", realm="{}", nonce="1", uri="
         (ALICE, BOB, "", f"{AT_BOB} {OURS} is_from_colleague"),
         (ALICE, AWAY, "", OURS),
         ("alice@192.0.2.100", "sip:bob@192.0.2.100", "", f"{AT_BOB} {OURS} is_from_colleague"),
-        ("alice@192.0.2.100:9", "sip:bob@192.0.2.100", "", AT_BOB),  # no port of ours
+        ("alice@192.0.2.100:9", "sip:bob@192.0.2.100", "", AT_BOB),  # not a local port
         (EVE, BOB, "", AT_BOB),
         ("eve@notexample.com", BOB, "", AT_BOB),
         (EVE, "sip:zoe@example.net", "", ""),
@@ -886,7 +888,7 @@ SIGNED = 'Proxy-Authorization: Digest username="a", realm="{}", nonce="1", uri="
         (EVE, AWAY, "Route: <sip:192.0.2.100;lr>", ""),
     ],
 )
-def test_what_a_policy_sees_of_who_calls_whom(tmp_path, caller, called, header, seen):
+def test_request_predicates_for_caller_and_callee(tmp_path, caller, called, header, seen):
     settings = tmp_path / "sipherd.toml"
     options = {"listeners": ["192.0.2.100:5060"], "domains": ["example.com"]}
     name, _, value = header.partition(": ")
@@ -901,7 +903,7 @@ def test_what_a_policy_sees_of_who_calls_whom(tmp_path, caller, called, header, 
 
 @pytest.mark.parametrize("work", ["watch(", "pick_up('bob', ", "fetch('700', "])
 @pytest.mark.parametrize("strangers", [False, True])
-def test_strangers_may_what_a_policy_allows(tmp_path, work, strangers):
+def test_unauthenticated_callers_need_strangers_option(tmp_path, work, strangers):
     body = f"if not await request.{work}strangers={strangers}):\n    request.reply(404)"
     office = with_policy(tmp_path, body, profiles=[])
     method = "SUBSCRIBE" if work == "watch(" else "INVITE"
@@ -909,7 +911,7 @@ def test_strangers_may_what_a_policy_allows(tmp_path, work, strangers):
     assert (sent[-1].message.status != 403) is strangers
 
 
-def test_a_registration_says_itself_where_its_phone_is(kit: Make) -> None:
+def test_register_is_not_topology_hidden(kit: Make) -> None:
     office = kit("request.hide()\n" + TO_BOB)
     contact = {"Contact": "<sip:alice@192.0.2.1>"}
     sent = one(office.request("REGISTER", "sip:example.org", headers=contact), "REGISTER")
@@ -920,7 +922,7 @@ def test_a_registration_says_itself_where_its_phone_is(kit: Make) -> None:
     ("transport", "pattern", "found"),
     [(TLS, "alice@x", True), (TLS, "bob@x", False), (UDP, "alice@x", False), (TLS, "", True)],
 )
-def test_an_address_counts_for_its_transport_and_pattern(
+def test_address_entry_matches_transport_and_pattern(
     kit: Make, transport: int, pattern: str, found: bool
 ) -> None:
     office = kit(
@@ -936,14 +938,14 @@ def test_an_address_counts_for_its_transport_and_pattern(
 
 
 @pytest.mark.parametrize(("port", "group"), [(5060, 7), (5061, -1)])
-def test_a_group_may_hold_one_port_of_a_host(kit: Make, port: int, group: int) -> None:
+def test_address_group_may_match_a_single_port(kit: Make, port: int, group: int) -> None:
     office = kit("request.reply(299, str(request.source_group))\n")
     office.add_address(7, "192.0.2.1", port=5060)
     answer = one(office.receive(INVITE, source=f"192.0.2.1:{port}"), "299")
     assert answer.line == f"299 {group}"
 
 
-def test_an_answer_of_the_database_says_how_many_rows_have_changed(kit: Make) -> None:
+def test_sql_execute_returns_number_of_changed_rows(kit: Make) -> None:
     office = kit(
         "statement = 'UPDATE users SET calls = calls + 1 WHERE name = :name'\n"
         "done = await request.sql_execute(statement, name=request.uri.user)\n"
@@ -961,15 +963,17 @@ def test_an_answer_of_the_database_says_how_many_rows_have_changed(kit: Make) ->
 
 
 @pytest.mark.parametrize(("names", "shown"), [(b"a.test,b.test", ("a.test", "b.test")), (b"", ())])
-def test_who_has_shown_a_certificate(kit: Make, names: bytes, shown: tuple[str, ...]) -> None:
+def test_peer_names_come_from_tls_certificate(
+    kit: Make, names: bytes, shown: tuple[str, ...]
+) -> None:
     office = kit("request.reply(299, f'{request.transport}: {request.peer_names}')\n")
     source = address_by(address("192.0.2.1:5061"), TLS, 7, names)
     (answer,) = office.world.deliver(as_datagram(INVITE), source)
     assert answer.line == f"299 tls: {shown}"
 
 
-def test_what_we_can_is_said_once(kit: Make) -> None:
-    """RFC 3261 §11.2; what the policy says itself stands."""
+def test_capability_headers_appear_once_in_options_response(kit: Make) -> None:
+    """A header set by the policy replaces the default one (RFC 3261 §11.2)."""
     office = kit("request.reply(200, headers=request.uri.user and 'ALLOW : OPTIONS\\r\\n')\n")
     for uri, is_own in (("sip:a@example.com", True), ("sip:example.com", False)):
         (answer,) = office.request("OPTIONS", uri)
@@ -979,7 +983,7 @@ def test_what_we_can_is_said_once(kit: Make) -> None:
 
 
 @pytest.mark.parametrize("end", ["drop()", "reply(486)"])
-def test_a_call_that_is_not_let_in_counts_nowhere(tmp_path: Path, end: str) -> None:
+def test_rejected_or_dropped_call_leaves_its_profile(tmp_path: Path, end: str) -> None:
     script = tmp_path / "routing.py"
     script.write_text(
         "async def on_request(request):\n"
@@ -994,7 +998,7 @@ def test_a_call_that_is_not_let_in_counts_nowhere(tmp_path: Path, end: str) -> N
 
 @pytest.mark.parametrize("hangs_up", [False, True])
 @pytest.mark.parametrize("end", ["pass", "request.drop()", "request.reply(486)"])
-def test_nor_does_one_that_is_counted_after_its_last_relay(
+def test_call_joining_profile_after_last_relay_leaves_it(
     tmp_path: Path, end: str, hangs_up: bool
 ) -> None:
     body = f"""
@@ -1013,7 +1017,7 @@ def test_nor_does_one_that_is_counted_after_its_last_relay(
     assert [line[-2:] for line in office.log if line.startswith("size")] == ["0}", "0}"]
 
 
-def test_who_would_have_to_wait_comes_back_where_too_many_do(kit: Make) -> None:
+def test_await_gets_503_when_too_many_policies_are_suspended(kit: Make) -> None:
     office = kit("await request.sleep(1)\nrequest.reply(200)\n")
     occupy(office.world.worker.pendings)
     refused = one(office.receive(INVITE), "503")
@@ -1022,8 +1026,8 @@ def test_who_would_have_to_wait_comes_back_where_too_many_do(kit: Make) -> None:
 
 @pytest.mark.parametrize("to", ["p=q", "tag=gone"])
 @pytest.mark.parametrize("profiles", [None, []])
-def test_what_belongs_to_no_dialog_tracked_or_not(tmp_path, profiles, to):
-    """A new request, and one of a call that nobody knows."""
+def test_validate_dialog_returns_no_dialog_with_or_without_tracking(tmp_path, profiles, to):
+    """Covers an initial request and an in-dialog request for an unknown call."""
     found = "request.validate_dialog().name, request.fix_route()"
     kit = with_policy(tmp_path, f"request.reply(299, str(({found})))", profiles=profiles)
     assert one(kit.receive(INVITE.replace("p=q", to)), "299").line == "299 ('NO_DIALOG', False)"

@@ -1,4 +1,4 @@
-"""What a policy does wrong costs the call that it was asked about, and nothing else."""
+"""Tests that a policy error fails only the request being handled."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ MISTAKES: dict[str, Callable[[Request], object]] = {
 
 
 @pytest.mark.parametrize("name", MISTAKES)
-def test_a_mistake_is_a_500(tmp_path: Path, name: str) -> None:
+def test_policy_error_yields_500(tmp_path: Path, name: str) -> None:
     async def policy(request: Request) -> None:
         MISTAKES[name](request)
         request.reply(200)
@@ -99,8 +99,8 @@ UNAWAITED = {
 
 @pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
 @pytest.mark.parametrize("name", UNAWAITED)
-def test_what_nobody_awaits_is_a_mistake(tmp_path: Path, name: str) -> None:
-    """It would let everybody in."""
+def test_missing_await_is_a_policy_error(tmp_path: Path, name: str) -> None:
+    """An unawaited `authorize()` is truthy and would accept every request."""
     kit = guarded(tmp_path, UNAWAITED[name])
     (answer,) = kit.request("REGISTER", "sip:example.com", headers={"Contact": "<sip:a@192.0.2.1>"})
     assert answer.line == "500 Server Internal Error"
@@ -121,8 +121,10 @@ def guarded(folder: Path, body: str) -> PolicyKit:
 
 
 @pytest.mark.parametrize(("password", "status"), [("secret", 200), ("wrong", 401)])
-def test_a_question_may_be_asked_early(tmp_path: Path, password: str, status: int) -> None:
-    """Who has no password is refused before the answer matters."""
+def test_lookup_may_be_started_before_it_is_awaited(
+    tmp_path: Path, password: str, status: int
+) -> None:
+    """An unauthenticated request is rejected before the lookup is awaited, which is no error."""
     body = (
         "asked = request.http_get('http://x/')\n    if await request.authorize() is None:\n"
         "        return\n    assert (await asked).status == 204\n    request.save()"
@@ -182,14 +184,14 @@ def told_of(folder: Path, call: str, **options: Any) -> PolicyKit:
 
 
 @pytest.mark.parametrize("call", SENSELESS)
-def test_what_makes_no_sense_is_explained(tmp_path: Path, call: str) -> None:
+def test_invalid_api_call_is_explained_in_log(tmp_path: Path, call: str) -> None:
     gateways = {"carriers": {"members": {"north": {"uri": "sip:192.0.2.50"}}}}
     kit = told_of(tmp_path, call, profiles=[], gateways=gateways, routes={"030": ["north"]})
     assert kit.request("INVITE", "sip:bob@192.0.2.2")[-1].message.status == 500
     assert SENSELESS[call] in kit.log[-1].replace("\\'", "'")
 
 
-def test_a_tag_that_there_is_not(tmp_path: Path) -> None:
+def test_unknown_sharing_tag_is_an_error(tmp_path: Path) -> None:
     async def policy(request: Request) -> None:
         request.create_dialog(tag="vip")
 
@@ -200,7 +202,7 @@ def test_a_tag_that_there_is_not(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("call", LACKING)
-def test_what_this_node_lacks_is_said(tmp_path: Path, call: str) -> None:
+def test_use_of_disabled_feature_is_explained_in_log(tmp_path: Path, call: str) -> None:
     kit = told_of(tmp_path, call)
     worker = kit.world.worker
     worker.features[SqlQueries] = worker.features[Ratelimit] = worker.features[Gateways] = None
@@ -209,7 +211,7 @@ def test_what_this_node_lacks_is_said(tmp_path: Path, call: str) -> None:
     assert LACKING[call] in kit.log[-1]
 
 
-def test_more_causes_than_anybody_can_read_are_counted_as_one() -> None:
+def test_distinct_errors_beyond_limit_share_one_counter() -> None:
     faults = PolicyFaults()
     kinds = [type(f"Error{number}", (Exception,), {}) for number in range(POLICY_FAULTS + 9)]
     assert [faults.note(kind())[0] for kind in kinds] == [1] * POLICY_FAULTS + [*range(1, 10)]
@@ -217,7 +219,7 @@ def test_more_causes_than_anybody_can_read_are_counted_as_one() -> None:
     assert faults.note(kinds[0]())[0] == 2, "which has a place of its own"
 
 
-def test_the_log_has_each_power_of_ten() -> None:
+def test_repeated_error_is_logged_at_powers_of_ten() -> None:
     assert [times for times in range(1, 2_001) if is_told(times)] == [1, 10, 100, 1_000]
 
 
@@ -231,8 +233,8 @@ def down(depth, which, held):
 """
 
 
-def test_a_mistake_is_known_and_explained_by_its_last_lines() -> None:
-    """However deep the policy was by then; what it held there is let go."""
+def test_error_is_identified_and_logged_by_its_last_frames() -> None:
+    """The call depth does not matter, and the locals of the frames are released."""
     script, names = "x" * 900, {"__name__": "proxy_rules"}
     exec(compile(DEEP, script, "exec"), names)
     faults, noted = PolicyFaults(), []
@@ -249,7 +251,7 @@ def test_a_mistake_is_known_and_explained_by_its_last_lines() -> None:
     ]
 
 
-def test_all_that_nobody_has_awaited_is_named(tmp_path):
+def test_all_unawaited_calls_are_named_in_log(tmp_path):
     kit = guarded(tmp_path, "request.sleep(1); request.http_get('http://192.0.2.80/')")
     kit.request("OPTIONS", "sip:example.com")
     assert "nobody has awaited sleep(), http_get()" in kit.log[-1]

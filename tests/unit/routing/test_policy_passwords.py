@@ -1,4 +1,4 @@
-"""Passwords that the policy finds, with all care that a database's get."""
+"""Tests for passwords from a policy's `find_password`, handled like those from a database."""
 
 from __future__ import annotations
 
@@ -52,15 +52,15 @@ def status(sent: list[Sent]) -> int:
 
 
 @pytest.mark.parametrize("user", ["alice", "bob"])
-def test_the_right_password_gets_in(kit, user):
+def test_correct_password_authenticates(kit, user):
     assert status(log_in(kit, user)) == 100
     assert status(kit.advance(0.6)) == 200
-    assert status(log_in(kit, user)) == 200  # kept
+    assert status(log_in(kit, user)) == 200  # cached
     assert status(log_in(kit, user, "guess")) == 407
     assert kit.count("policy:asked") == 1
 
 
-def test_a_phone_may_have_hashed_the_name_with_its_domain(kit):
+def test_digest_username_may_include_domain(kit):
     call = {"caller": "sip:alice@example.com"}
     (asked,) = kit.request("INVITE", "sip:1@example.com", **call)
     user = "alice@example.com"
@@ -70,10 +70,11 @@ def test_a_phone_may_have_hashed_the_name_with_its_domain(kit):
     assert status(kit.advance(2)) == 200
 
 
-def test_the_policy_is_told_the_realm(tmp_path):
+def test_find_password_receives_the_realm(tmp_path):
     (script := tmp_path / "realm.py").write_text(POLICY.replace("PASSWORDS.get(name)", "realm"))
     settings = tmp_path / "sipherd.toml"
-    auth = '[auth]\nrealm = "office"\ncalculate_ha1 = true\n'  # that is about the table alone
+    # this setting applies only to the database table
+    auth = '[auth]\nrealm = "office"\ncalculate_ha1 = true\n'
     settings.write_text(auth + '[metrics]\ncounters = ["asked"]\n')
     kit = PolicyKit(script, settings=settings, domains=["example.com"])
     kit.web.answers["http://192.0.2.80/"] = (200, b"")
@@ -81,7 +82,7 @@ def test_the_policy_is_told_the_realm(tmp_path):
     assert status(kit.advance(0.6)) == 200
 
 
-def test_who_does_not_exist_is_asked_again_as_a_wrong_password_is(kit):
+def test_unknown_user_is_challenged_like_wrong_password(kit):
     log_in(kit, "nobody")
     stranger = kit.advance(0.6)
     log_in(kit, "alice", "guess")
@@ -90,9 +91,9 @@ def test_who_does_not_exist_is_asked_again_as_a_wrong_password_is(kit):
     assert len(stranger[-1].data) == len(wrong[-1].data) + len("nobody") - len("alice")
 
 
-def test_a_source_that_is_away(kit):
+def test_failing_password_source_uses_cache_or_yields_503(kit):
     log_in(kit, "alice")
-    kit.advance(700)  # longer than an answer is fresh
+    kit.advance(700)  # longer than the cache TTL
     kit.web.answers.clear()
     assert status(log_in(kit, "alice")) == 200
     assert status(log_in(kit, "bob")) == 503
@@ -102,7 +103,7 @@ def test_a_source_that_is_away(kit):
     assert kit.count("policy:asked") == 3, "each time it is left in peace for a moment"
 
 
-def test_a_source_that_is_slow_is_not_waited_for(tmp_path):
+def test_slow_password_source_times_out_with_503(tmp_path):
     (script := tmp_path / "slow.py").write_text(POLICY.replace("sleep(0.5)", "sleep(9)"))
     kit = PolicyKit(script)
     kit.web.answers["http://192.0.2.80/"] = (200, b"")
@@ -110,19 +111,19 @@ def test_a_source_that_is_slow_is_not_waited_for(tmp_path):
     assert (status(kit.advance(2.1)), kit.count("sipherd:auth_fetch_failures")) == (503, 1)
 
 
-def test_a_script_that_was_replaced_stays_while_it_looks_for_a_password(tmp_path):
+def test_replaced_script_is_kept_while_find_password_runs(tmp_path):
     (script := tmp_path / "slow.py").write_text(POLICY.replace("sleep(0.5)", "sleep(9)"))
     kit = PolicyKit(script)
     kit.web.answers["http://192.0.2.80/"] = (200, b"")
     log_in(kit, "alice")
-    kit.advance(2.1)  # no request waits for it any more
+    kit.advance(2.1)  # the request has already timed out
     kit.world.core.policy = load_policy(script).on_request
     assert not kit.world.script.let_go()
     kit.advance(9)
     assert kit.world.script.let_go()
 
 
-def test_an_error_spoils_one_question_alone(kit):
+def test_error_in_find_password_fails_only_that_lookup(kit):
     log_in(kit, "broken")
     assert status(kit.advance(0.6)) == 503
     assert "KeyError" in kit.log[-1]
@@ -133,7 +134,7 @@ def test_an_error_spoils_one_question_alone(kit):
     assert status(kit.advance(0.6)) == 200
 
 
-def test_a_name_with_its_domain_has_all_hashes():
+def test_username_with_domain_gets_all_hashes():
     names = b"alice", b"office", b"example.com"
     full = b"alice@example.com"
     question = SubscriberQuestion(*names, use_domain=True, calculate_ha1=False, full_name=full)
@@ -149,7 +150,7 @@ def test_a_name_with_its_domain_has_all_hashes():
         (b"p " * 128, [*ha1s_of(b"alice", b"example.com", b"p " * 128)]),
     ],
 )
-def test_a_hash_stands_in_the_column_of_its_kind(password, hashes):
+def test_ha1_is_stored_in_column_of_its_algorithm(password, hashes):
     question = SubscriberQuestion(b"alice", b"example.com", use_domain=True, calculate_ha1=False)
     assert rows_of(question, password)[0][3:6] == hashes
     with pytest.raises(ValueError, match="1 to 256 bytes"):
@@ -158,14 +159,14 @@ def test_a_hash_stands_in_the_column_of_its_kind(password, hashes):
         rows_of(question, bytearray(password))
 
 
-def test_what_is_no_find_password(tmp_path):
+def test_find_password_must_be_async(tmp_path):
     file = tmp_path / "policy.py"
     file.write_text("def find_password(s, n, r): pass\nasync def on_request(request): pass\n")
     with pytest.raises(ConfigError, match="find_password is no `async def`"):
         load_policy(file)
 
 
-def test_whose_alias_a_name_is_says_the_database(kit):
+def test_aliases_still_come_from_database(kit):
     kit.users.aliases["sip:sales@example.com"] = "sip:alice@example.com"
     for name, expected in (("sales", 200), ("bob", 403)):
         call = {"caller": f"sip:{name}@example.com"}

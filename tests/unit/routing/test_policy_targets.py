@@ -1,4 +1,4 @@
-"""What a policy may say of one target: its next hop, its listener, its own headers."""
+"""Tests for per-target policy options: next hop, listener and extra headers."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ ALICE = address("192.0.2.1:5060")
 
 
 async def to_two(request: Request) -> None:
-    """Two servers, by other ways and with other headers."""
+    """Fork to two servers, with different next hops and headers."""
     one = target_for(b"sip:100@example.net", next_hop=b"sip:192.0.2.7", socket=b"192.0.2.101:5060")
     two = target_for(b"sip:100@192.0.2.8")
     for name in (b"X-Way", b"X-Other"):
@@ -22,7 +22,7 @@ async def to_two(request: Request) -> None:
     request.relay([one, two])
 
 
-def test_each_target_has_its_own_way_and_headers(tmp_path: Path) -> None:
+def test_each_target_has_its_own_next_hop_listener_and_headers(tmp_path: Path) -> None:
     world = World(tmp_path, to_two, listeners=("192.0.2.100:5060", "192.0.2.101:5060"))
     sent = world.deliver(Telephone("alice", ALICE).request("INVITE", "sip:100@example.com"), ALICE)
     names = ("X-Way", "X-Other")
@@ -35,7 +35,7 @@ def test_each_target_has_its_own_way_and_headers(tmp_path: Path) -> None:
     assert world.log.events == [("info", "two ways", said)]
 
 
-def test_a_next_hop_may_have_a_name_and_precedes_the_route(tmp_path: Path) -> None:
+def test_next_hop_may_be_a_host_name_and_overrides_route(tmp_path: Path) -> None:
     async def on_request(request: Request) -> None:
         request.relay([target_for(b"sip:100@example.net", next_hop=b"sip:edge.example.net:5070")])
 
@@ -48,7 +48,7 @@ def test_a_next_hop_may_have_a_name_and_precedes_the_route(tmp_path: Path) -> No
     assert sent.header("Route") == "<sip:192.0.2.66;lr>"
 
 
-def test_who_has_phones_that_do_not_take_a_method(tmp_path: Path) -> None:
+def test_is_unsupported_when_no_contact_allows_method(tmp_path: Path) -> None:
     async def on_request(request: Request) -> None:
         if request.method == "REGISTER":
             request.save()
@@ -66,7 +66,7 @@ def test_who_has_phones_that_do_not_take_a_method(tmp_path: Path) -> None:
         assert sent[-1].message.status == status
 
 
-def test_a_listener_that_there_is_not(tmp_path: Path) -> None:
+def test_unknown_listener_yields_500(tmp_path: Path) -> None:
     async def on_request(request: Request) -> None:
         request.relay([target_for(b"sip:192.0.2.8", socket=b"192.0.2.99:5060")])
 

@@ -1,4 +1,4 @@
-"""OPTIONS to gateways: what they say of them, and what they look like."""
+"""Tests for OPTIONS pings to gateways: their format and their effect on gateway health."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ LISTENERS = ("192.0.2.100:5060", "192.0.2.100:5070")
 
 
 class Probed:
-    """A worker that the timekeeper tells to ask a gateway."""
+    """A worker that pings one gateway on the timekeeper's request."""
 
     def __init__(self, folder: Path, name: str = "north") -> None:
         script = folder / "routing.py"
@@ -34,18 +34,18 @@ class Probed:
         self.number = 0
 
     def ask(self) -> list[Sent]:
-        """Send the next probe."""
+        """Send the next OPTIONS ping and return the messages sent."""
         self.number += 1
         self.prober.ask(b"probe%d@here\0%b" % (self.number, self.name.encode()))
         return self.kit.world.collect()
 
     def state(self, what: int) -> int:
-        """What the table says of the gateway."""
+        """Return field `what` of the gateway's row in the shared table."""
         table = self.kit.world.worker.features[Gateways].table
         return table.get(table.find(self.name.encode()), what)
 
 
-def test_a_gateway_is_asked_by_the_listener_that_it_knows(tmp_path):
+def test_ping_is_sent_from_listener_of_gateway(tmp_path):
     (asked,) = Probed(tmp_path).ask()
     assert (str(asked), asked.listener) == ("192.0.2.50:5060 OPTIONS sip:192.0.2.50", 1)
     message = asked.message
@@ -55,13 +55,13 @@ def test_a_gateway_is_asked_by_the_listener_that_it_knows(tmp_path):
     assert asked.header("From") == "<sip:probe@192.0.2.100:5070>;tag=probe1"
 
 
-def test_a_gateway_that_knows_us_by_a_name_is_asked_by_that(tmp_path):
+def test_ping_uses_our_name_in_contact(tmp_path):
     (asked,) = Probed(tmp_path, "named").ask()
     assert asked.header("Contact") == "<sip:sbc.example.net:5070>"
 
 
 @pytest.mark.parametrize(("status", "misses"), [(200, 0), (404, 0), (503, 1)])
-def test_any_answer_is_a_sign_of_life_but_503(tmp_path, status, misses):
+def test_any_response_but_503_counts_as_up(tmp_path, status, misses):
     probed = Probed(tmp_path)
     (asked,) = probed.ask()
     probed.kit.answer(asked, status)
@@ -75,7 +75,7 @@ def test_any_answer_is_a_sign_of_life_but_503(tmp_path, status, misses):
     assert probed.state(MISSES) == misses, "it counts once"
 
 
-def test_who_is_silent_three_times_is_down_until_it_answers_twice(tmp_path):
+def test_gateway_is_down_after_3_timeouts_until_2_responses(tmp_path):
     probed = Probed(tmp_path)
     for misses in (1, 2, 3):
         assert not probed.state(DOWN)
@@ -92,10 +92,10 @@ def test_who_is_silent_three_times_is_down_until_it_answers_twice(tmp_path):
     assert probed.kit.log[-1] == "gateway is up again {'gateway': 'north'}"
 
 
-def test_one_that_answers_calls_and_no_options_is_not_down(tmp_path):
+def test_gateway_that_ignores_options_but_takes_calls_stays_up(tmp_path):
     probed = Probed(tmp_path)
     table = probed.kit.world.worker.features[Gateways].table
-    health.heard(table, table.find(b"north"), 1, 1)  # by a call
+    health.heard(table, table.find(b"north"), 1, 1)  # a response to a call
     for answers, is_down in ((False, 0), (True, 1)):
         if answers:
             probed.kit.answer(probed.ask()[-1], 200)
@@ -106,14 +106,14 @@ def test_one_that_answers_calls_and_no_options_is_not_down(tmp_path):
 
 
 @pytest.mark.parametrize(("name", "reason"), [("gone", b"no address"), ("north", b"no answer")])
-def test_a_name_without_an_address_is_told_from_who_is_unavailable(tmp_path, name, reason):
+def test_down_reason_distinguishes_dns_failure_from_503(tmp_path, name, reason):
     probed = Probed(tmp_path, name)
     for _ in range(3):
         assert [probed.kit.answer(each, 503) for each in probed.ask()] == [[]] * (name == "north")
     assert probed.kit.log == [f"gateway is down { {'gateway': name, 'reason': reason} }"]
 
 
-def test_a_name_server_that_is_silent_has_not_said_that_there_is_no_address(tmp_path):
+def test_dns_timeout_is_not_reported_as_no_address(tmp_path):
     probed = Probed(tmp_path, "gone")
     probed.kit.world.dns_waits = True
     for _ in range(3):
@@ -123,8 +123,8 @@ def test_a_name_server_that_is_silent_has_not_said_that_there_is_no_address(tmp_
 
 @pytest.mark.parametrize("first", [0, 503])
 @pytest.mark.parametrize(("second", "misses"), [(200, 0), (503, 1), (0, 1)])
-def test_a_name_lives_while_any_of_its_addresses_does(tmp_path, first, second, misses):
-    """As calls go on to the next one (RFC 3263 §4.3)."""
+def test_gateway_is_up_while_any_of_its_addresses_is(tmp_path, first, second, misses):
+    """Like calls, pings fail over to the next address (RFC 3263 §4.3)."""
     probed, places = (
         Probed(tmp_path, "pair"),
         (address("192.0.2.60:5060"), address("192.0.2.61:5060")),
@@ -141,7 +141,7 @@ def test_a_name_lives_while_any_of_its_addresses_does(tmp_path, first, second, m
     assert probed.state(MISSES) == misses
 
 
-def test_each_address_of_a_name_is_asked_once_and_has_its_own_time(tmp_path):
+def test_each_address_is_pinged_once_with_its_own_timeout(tmp_path):
     probed, places = (
         Probed(tmp_path, "pair"),
         (*map(address, ("192.0.2.60:5060", "192.0.2.61:5060")),),
@@ -150,13 +150,13 @@ def test_each_address_of_a_name_is_asked_once_and_has_its_own_time(tmp_path):
     kit.world.names[b"pair.example.net"] = places
     (asked,) = probed.ask()
     kit.advance(1.5)
-    kit.world.names[b"pair.example.net"] = places[::-1]  # SRV records are drawn anew each time
+    kit.world.names[b"pair.example.net"] = places[::-1]  # SRV records are reordered on each lookup
     (again,) = kit.answer(asked, 503)
     assert [each.to for each in (again, *kit.advance(1))] == [places[1]] * 2, "repeated after T1"
     assert (kit.answer(again, 200), probed.state(MISSES)) == ([], 0)
 
 
-def test_who_has_been_taken_out_meanwhile_is_not_asked_or_heard(tmp_path):
+def test_removed_gateway_is_not_pinged_and_its_response_is_ignored(tmp_path):
     assert Probed(tmp_path, "another").ask() == []
     probed = Probed(tmp_path)
     (asked,), worker = probed.ask(), probed.kit.world.worker

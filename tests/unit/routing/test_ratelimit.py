@@ -1,4 +1,4 @@
-"""Pipes as a policy uses them."""
+"""Tests for rate limit pipes as used from a policy."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tests.scenarios.world import World, address
 
 
 def world_of(folder: Path, ask: Callable[[Request], bool]) -> World:
-    """A node that answers 200 to what its pipe lets pass, and 503 to the rest."""
+    """Return a node that replies 200 if `ask` lets the request pass, and 503 otherwise."""
 
     async def on_request(request: Request) -> None:
         request.reply(200 if ask(request) else 503)
@@ -35,7 +35,7 @@ def statuses(world: World, count: int) -> list[int]:
     return answers
 
 
-def test_a_pipe_lets_as_many_pass_as_it_may(tmp_path):
+def test_pipe_passes_requests_up_to_its_limit(tmp_path):
     world = world_of(tmp_path, lambda request: request.pipe("trunk", 2, "SBT"))
     assert statuses(world, 4) == [200, 200, 503, 503]
     assert world.counters.get(ids.PIPE_REFUSALS) == 2
@@ -44,7 +44,7 @@ def test_a_pipe_lets_as_many_pass_as_it_may(tmp_path):
     assert statuses(world, 3) == [200, 200, 503]
 
 
-def test_a_second_is_one_wherever_it_begins(tmp_path):
+def test_second_algorithm_window_is_not_aligned_to_the_clock(tmp_path):
     world, passed = world_of(tmp_path, lambda request: request.pipe("trunk", 1, "SECOND")), []
     for moment in (1_000.1, 1_000.9, 1_001.9):
         world.now = moment
@@ -57,13 +57,13 @@ def test_a_second_is_one_wherever_it_begins(tmp_path):
     ("own", "declared", "passed"),
     [((), 1, 1), ((), 3, 3), ((2,), 1, 2), ((0,), 1, 0), ((PIPE_LIMIT,), 1, 4)],
 )
-def test_a_limit_of_the_policy_stands_before_the_declared_one(tmp_path, own, declared, passed):
+def test_policy_limit_overrides_declared_limit(tmp_path, own, declared, passed):
     world = world_of(tmp_path, lambda request: request.pipe("trunk", *own))
     world.declared["trunk"] = Declared(declared, SBT)
     assert statuses(world, 4) == [200] * passed + [503] * (4 - passed)
 
 
-def test_a_policy_may_want_another_algorithm_than_the_declared_one(tmp_path):
+def test_policy_algorithm_overrides_declared_algorithm(tmp_path):
     world = world_of(tmp_path, lambda request: request.pipe("trunk", algorithm="FEEDBACK"))
     world.declared["trunk"] = Declared(1, SBT)
     assert statuses(world, 1) == [200]
@@ -71,7 +71,7 @@ def test_a_policy_may_want_another_algorithm_than_the_declared_one(tmp_path):
     assert (pipe.limit, pipe.algorithm) == (1, number_of("FEEDBACK"))
 
 
-def test_counts_outlive_a_worker(tmp_path):
+def test_pipe_counts_survive_worker_restart(tmp_path):
     world = world_of(tmp_path, lambda request: request.pipe("trunk", 2, "SBT"))
     assert statuses(world, 1) == [200]
     world.start_worker()
@@ -87,7 +87,7 @@ def test_counts_outlive_a_worker(tmp_path):
         (lambda request: request.pipe("new", 1, "LEAKY"), "no algorithm LEAKY"),
     ],
 )
-def test_a_mistake_of_the_policy_is_answered_500(ask, said, tmp_path):
+def test_invalid_pipe_call_yields_500(ask, said, tmp_path):
     told: list[str] = []
 
     def asked(request: Request) -> bool:
@@ -104,13 +104,13 @@ def test_a_mistake_of_the_policy_is_answered_500(ask, said, tmp_path):
     assert world.pipes.count == 0
 
 
-def test_a_name_may_be_made_of_any_bytes_and_of_any_length(tmp_path):
+def test_pipe_name_may_have_any_bytes_and_length(tmp_path):
     names = (f"caller:{odd}\x00" + "x" * 5_000 for odd in "\udcff\udcfe\udcff")
     world = world_of(tmp_path, lambda request: request.pipe(next(names), 1, "SBT"))
     assert statuses(world, 3) == [200, 200, 503]
 
 
-def test_no_room_for_one_more_pipe_refuses_and_is_counted(tmp_path):
+def test_full_pipe_table_rejects_and_is_counted(tmp_path):
     world = world_of(tmp_path, lambda request: request.pipe("new", 5, "SBT"))
     for number in range(world.pipes.capacity):
         assert pipe_view.declare(world.pipes, b"%d" % number, 1, SBT, 0)

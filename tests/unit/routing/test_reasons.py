@@ -1,4 +1,4 @@
-"""Each refusal knows who has said no, and in whose words; policies do nothing for it."""
+"""Tests that each rejection automatically records who rejected and with which reason phrase."""
 
 from __future__ import annotations
 
@@ -36,21 +36,21 @@ CARRIERS = {
 
 
 def records(kit: PolicyKit) -> list[Detail]:
-    """The records of all calls, in their order."""
+    """Return the CDRs of all calls, ordered by start time."""
     table = kit.world.worker.dialogs.store.table
     found = [call_detail(decode(key, payload)) for key, payload in table.scan(0, 100)[0]]
     return sorted(found, key=lambda one: float(str(one["start"])))
 
 
 def told(kit: PolicyKit) -> tuple[Any, ...]:
-    """Of the last call: code, who refused it, in whose words, who hung up, by which gateways."""
+    """Return code, refused_by, phrase, hung_up and gateways from the last call's CDR."""
     last = records(kit)[-1]
-    kit.advance(1)  # the next call begins later
+    kit.advance(1)  # so that the next call starts later
     return tuple(last[name] for name in ("code", "refused_by", "phrase", "hung_up", "gateways"))
 
 
 def counted(kit: PolicyKit) -> dict[str, int]:
-    """The statistics of refusals that are not 0."""
+    """Return the rejection counters that are not 0."""
     counters = kit.world.worker.counters
     found = {name: counters.get(column) for name, column in BY_NAME.items()}
     return {name.removeprefix(REFUSALS): n for name, n in found.items() if n and REFUSALS in name}
@@ -60,7 +60,7 @@ def written(tmp_path: Path, body: str, **options: Any) -> PolicyKit:
     return with_policy(tmp_path, body, profiles=["caller"], **options)
 
 
-def test_a_carrier_refuses_in_its_own_words():
+def test_cdr_has_gateway_and_reason_phrase_of_carrier_rejection():
     kit = PolicyKit(EXAMPLES / "two_carriers.py", users={"alice": "pw"}, gateways=CARRIERS)
     sent = kit.request("INVITE", "sip:+4930123@example.com", password="pw")
     sent = kit.answer(sent[-1], 503)
@@ -72,7 +72,7 @@ def test_a_carrier_refuses_in_its_own_words():
     assert records(kit)[-1]["number"] == "004930123"
 
 
-def test_the_record_of_an_answered_call_knows_its_gateway_and_number():
+def test_cdr_of_answered_call_has_gateway_and_number():
     kit = PolicyKit(EXAMPLES / "two_carriers.py", users={"alice": "pw"}, gateways=CARRIERS)
     sent = kit.request("INVITE", "sip:+4930123@example.com", password="pw")
     kit.answer(sent[-1], 200)
@@ -80,7 +80,7 @@ def test_the_record_of_an_answered_call_knows_its_gateway_and_number():
     assert records(kit)[-1]["number"] == "004930123"
 
 
-def test_gateways_without_room_are_none():
+def test_full_or_disabled_gateways_are_recorded_as_no_gateway():
     kit = PolicyKit(EXAMPLES / "two_carriers.py", users={"alice": "pw"}, gateways=CARRIERS)
     kit.gateway("north", enabled=False)
     kit.gateway("south", calls=1)
@@ -88,23 +88,23 @@ def test_gateways_without_room_are_none():
     assert told(kit) == (503, "no gateway", "Service Unavailable", "proxy", "")
 
 
-def test_another_server_says_so_itself():
+def test_rejection_by_another_server_names_that_server():
     kit = PolicyKit(EXAMPLES / "residential.py", profiles=[], users={"alice": "pw"})
     kit.register(BOB, "sip:bob@192.0.2.2:5060")
     sent = kit.request("INVITE", BOB, password="pw")
-    sent = kit.answer(sent[-1], 486, "Busy Here")  # to the voicemail
+    sent = kit.answer(sent[-1], 486, "Busy Here")  # the call moves on to the voicemail
     kit.answer(sent[-1], 404, "No mailbox")
     assert told(kit)[:4] == (404, "server 192.0.2.20:5060", "No mailbox", "callee")
 
 
-def test_of_what_strangers_say_a_record_has_the_beginning(tmp_path):
+def test_long_number_and_reason_phrase_are_truncated_in_cdr(tmp_path):
     kit = written(tmp_path, "request.create_dialog()\nrequest.relay()")
     kit.answer(kit.request("INVITE", f"sip:{'1' * 201}@192.0.2.2:7")[-1], 404, "N" * 201)
     assert records(kit)[-1]["number"] == "1" * 200
     assert told(kit)[:3] == (404, "server 192.0.2.2:7", "N" * 200)
 
 
-def test_phones_and_those_who_are_none(tmp_path):
+def test_rejection_causes_phone_no_phone_and_no_answer(tmp_path):
     kit = written(
         tmp_path,
         """
@@ -137,10 +137,10 @@ def test_phones_and_those_who_are_none(tmp_path):
         ('request.join_profile("caller", "alice", limit=0)', "limit caller"),
         ('request.pipe("dear", limit=0)', "pipe dear"),
         ("False", "policy"),
-        ("request.lookup()", "policy"),  # which is no reason for being busy
+        ("request.lookup()", "policy"),  # an empty lookup does not explain a 486
     ],
 )
-def test_what_says_no_to_the_policy_has_refused(check, who, tmp_path):
+def test_failed_limit_check_is_recorded_as_rejection_cause(check, who, tmp_path):
     kit = written(
         tmp_path,
         f"""
@@ -153,7 +153,7 @@ def test_what_says_no_to_the_policy_has_refused(check, who, tmp_path):
     assert told(kit) == (486, who, "Too many calls", "proxy", "")
 
 
-def test_an_empty_look_up_is_a_reason_for_being_away(tmp_path):
+def test_empty_lookup_is_cause_only_of_not_found_statuses(tmp_path):
     body = "request.create_dialog()\nrequest.lookup()\nrequest.reply(int(request.uri.user))"
     kit, who = written(tmp_path, body), {}
     for status in (403, 404, 410, 480, 486, 600, 604):
@@ -162,7 +162,7 @@ def test_an_empty_look_up_is_a_reason_for_being_away(tmp_path):
     assert who == {"no phone": [404, 410, 480, 604], "policy": [403, 486, 600]}
 
 
-def test_a_fault_of_the_policy_and_one_of_the_request(tmp_path):
+def test_policy_error_and_invalid_request_have_distinct_causes(tmp_path):
     kit = written(tmp_path, "request.create_dialog()\nraise ValueError")
     kit.request("INVITE", BOB)
     assert told(kit)[:2] == (500, "fault")
@@ -181,7 +181,7 @@ def test_a_fault_of_the_policy_and_one_of_the_request(tmp_path):
     assert (told(kit)[:2], counted(kit)) == ((503, "overload"), {"overload": 1})
 
 
-def test_who_was_asked_last_has_refused(tmp_path):
+def test_last_target_tried_is_recorded_as_rejecting(tmp_path):
     kit = written(
         tmp_path,
         """
@@ -198,7 +198,7 @@ def test_who_was_asked_last_has_refused(tmp_path):
     assert (answer.line, told(kit)[:3]) == ("480 486 486", said)
 
 
-def test_who_hangs_up_between_two_relays_has_ended_the_call_at_once(tmp_path):
+def test_cancel_between_two_relays_ends_call_immediately(tmp_path):
     kit = written(
         tmp_path, "request.create_dialog()\nawait request.relay()\nawait request.sleep(9)"
     )
@@ -207,13 +207,13 @@ def test_who_hangs_up_between_two_relays_has_ended_the_call_at_once(tmp_path):
     assert (told(kit)[0], told(kit)[3]) == (487, "caller")
 
 
-def test_a_call_that_its_policy_drops_knows_where_it_has_been(tmp_path):
+def test_cdr_of_dropped_call_keeps_dialled_number(tmp_path):
     kit = written(tmp_path, "request.create_dialog()\nawait request.relay()\nrequest.drop()")
     kit.answer(kit.request("INVITE", "sip:49@192.0.2.2")[-1], 486)
     assert records(kit)[-1]["number"] == "49"
 
 
-def test_a_no_within_a_call_is_none_to_the_call(tmp_path):
+def test_in_dialog_rejection_is_not_counted_as_call_rejection(tmp_path):
     kit = written(
         tmp_path,
         """
@@ -229,15 +229,15 @@ def test_a_no_within_a_call_is_none_to_the_call(tmp_path):
     assert (kit.log, counted(kit)) == ([], {})
 
 
-def test_the_gateway_that_has_decided_stands_last():
+def test_gateway_with_best_response_is_listed_last():
     kit = PolicyKit(EXAMPLES / "two_carriers.py", users={"alice": "pw"}, gateways=CARRIERS)
     kit.request("INVITE", "sip:+4930123@example.com", password="pw")
-    kit.answer(kit.advance(4.1)[-1], 503)  # the silence of the first is the better failure
+    kit.answer(kit.advance(4.1)[-1], 503)  # the first gateway's timeout is the better failure
     code, refused_by, *_, gateways = told(kit)
     assert (code, refused_by, gateways) == (408, "no answer", "south north")
 
 
-def test_a_no_to_a_change_within_a_call_is_no_call_that_failed():
+def test_rejected_reinvite_is_not_a_failed_call():
     kit = PolicyKit(DEFAULT)
     kit.register(BOB, "sip:bob@192.0.2.2:5060")
     answer = kit.answer(kit.request("INVITE", BOB)[-1], 200)[-1]
@@ -245,7 +245,7 @@ def test_a_no_to_a_change_within_a_call_is_no_call_that_failed():
     assert [each for each in kit.world.worker.log.kept if each.code] == []
 
 
-def test_history_has_the_calls_and_registrations_that_a_policy_refuses(tmp_path):
+def test_history_has_calls_and_registers_rejected_by_policy(tmp_path):
     kit = with_policy(tmp_path, 'request.reply(403, "Not you")')
     kit.advance(0.25)
     for method in ("INVITE", "REGISTER", "MESSAGE"):
@@ -255,7 +255,7 @@ def test_history_has_the_calls_and_registrations_that_a_policy_refuses(tmp_path)
     said, wall_ms = (b"policy", b"Not you"), kit.world.worker.wall_ms
     expected = [Event(kind, wall_ms, *names, *said, code=403) for kind, names in who.items()]
     assert kit.world.worker.log.kept == expected
-    kit = with_policy(tmp_path, "request.save()")  # and those that cannot be
+    kit = with_policy(tmp_path, "request.save()")  # also a REGISTER that cannot be saved
     kit.request("REGISTER", BOB, headers={"Require": "telepathy"})
     assert [(each.refuser, each.code) for each in kit.world.worker.log.kept] == [(b"request", 420)]
 
@@ -271,7 +271,7 @@ def test_history_has_the_calls_and_registrations_that_a_policy_refuses(tmp_path)
         ("request.relay(); request.reply(403)", (b"no answer", b"bob", 403)),
     ],
 )
-def test_history_has_who_has_refused_the_number_and_what_the_caller_heard(tmp_path, policy, said):
+def test_history_has_rejection_cause_number_and_status(tmp_path, policy, said):
     kit = with_policy(tmp_path, policy)
     kit.request("INVITE", "sip:bob@192.0.2.2")
     assert [(each.refuser, each.number, each.code) for each in kit.world.worker.log.kept] == [said]
@@ -281,7 +281,7 @@ def test_history_has_who_has_refused_the_number_and_what_the_caller_heard(tmp_pa
     ("shown", "who"),
     [("desk@example.com", b"desk@example.com"), ("x@anonymous.invalid", b"alice@example.com")],
 )
-def test_history_has_the_gateways_and_the_account_of_who_shows_no_name(tmp_path, shown, who):
+def test_history_has_gateways_and_account_of_anonymous_caller(tmp_path, shown, who):
     policy = (
         "if await request.authorize('example.com', own=False): await request.relay_to('carriers')"
     )
@@ -292,7 +292,7 @@ def test_history_has_the_gateways_and_the_account_of_who_shows_no_name(tmp_path,
     assert [(one.who, one.gateways) for one in kit.world.worker.log.kept] == [(who, b"north south")]
 
 
-def test_who_hangs_up_while_the_policy_waits_has_not_been_refused(tmp_path):
+def test_cancel_while_policy_waits_is_not_a_rejection(tmp_path):
     kit = with_policy(tmp_path, "await request.sleep(1); request.relay()")
     kit.request("INVITE", BOB)
     assert [each.message.status for each in kit.hang_up()] == [200, 487]
@@ -300,7 +300,7 @@ def test_who_hangs_up_while_the_policy_waits_has_not_been_refused(tmp_path):
 
 
 @pytest.mark.parametrize(("profiles", "times"), [(None, 1), ([], 0)])
-def test_the_timekeeper_remembers_failures_of_tracked_calls(profiles, times):
+def test_failures_of_tracked_calls_are_left_to_timekeeper(profiles, times):
     kit = PolicyKit(DEFAULT, profiles=profiles)
     kit.register(BOB, "sip:bob@192.0.2.2:5060")
     wall_ms = kit.world.worker.wall_ms
@@ -310,7 +310,7 @@ def test_the_timekeeper_remembers_failures_of_tracked_calls(profiles, times):
     assert [each for each in kit.world.worker.log.kept if each.code] == [failed] * times
 
 
-def test_who_finds_no_room_for_a_record_meets_overload(tmp_path):
+def test_full_dialog_table_is_counted_as_overload(tmp_path):
     async def policy(request: Request) -> None:
         is_first = request.uri.user == b"first"
         if request.create_dialog() if is_first else request.join_profile("caller", "alice"):
@@ -326,7 +326,7 @@ def test_who_finds_no_room_for_a_record_meets_overload(tmp_path):
     assert world.count("sipherd:refusals_overload") == 2
 
 
-def test_a_policy_hears_what_the_caller_has_heard_of_a_full_table(tmp_path):
+def test_policy_gets_503_outcome_when_dialog_table_is_full(tmp_path):
     heard = []
 
     async def policy(request: Request) -> None:
@@ -340,13 +340,13 @@ def test_a_policy_hears_what_the_caller_has_heard_of_a_full_table(tmp_path):
     assert (heard, sent[-1].message.status, sent[-1].header("Retry-After")) == ([503], 503, "5")
 
 
-def test_nobody_is_told_to_come_back_to_a_call_that_there_is_not(tmp_path):
+def test_481_has_no_retry_after(tmp_path):
     kit = with_policy(tmp_path, "await request.relay_to('carriers')", gateways=CARRIERS)
     (answer,) = kit.request("BYE", BOB, headers={"To": f"<{BOB}>;tag=b"})
     assert (answer.message.status, answer.header("Retry-After")) == (481, None)
 
 
-def test_no_way_for_a_request_that_withholds_a_name_is_no_fault_of_the_policy(tmp_path):
+def test_unroutable_request_with_privacy_is_not_a_policy_error(tmp_path):
     kit, headers = (
         with_policy(tmp_path, "request.relay()"),
         {"To": f"<{BOB}>;tag=b", "Privacy": "id"},
@@ -355,7 +355,7 @@ def test_no_way_for_a_request_that_withholds_a_name_is_no_fault_of_the_policy(tm
     assert (answer.message.status, kit.count("sipherd:policy_errors")) == (500, 0)
 
 
-def test_who_has_no_hop_left_is_refused_for_his_request(tmp_path):
+def test_483_is_attributed_to_the_request(tmp_path):
     kit = with_policy(tmp_path, "request.relay()")
     kit.request("INVITE", "sip:bob@192.0.2.2", headers={"Max-Forwards": "0"})
     assert [(each.refuser, each.code) for each in kit.world.worker.log.kept] == [(b"request", 483)]

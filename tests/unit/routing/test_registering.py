@@ -1,4 +1,4 @@
-"""For how long a registrar has taken our contact, however it writes that."""
+"""Tests for reading the granted expiry from a registrar's 200 response."""
 
 from __future__ import annotations
 
@@ -21,18 +21,18 @@ OURS, OTHER = "<sip:us@192.0.2.100:5060>", "<sip:us@192.0.2.9>"
         (["Contact: <sip:they@192.0.2.100>;expires=3000", f"Contact: {OURS};expires=60"], 60),
         (["Contact: <sip:they@>;expires=3000", f"Contact: {OURS};expires=60"], 60),
         ([f"Contact: {OURS};expires=60", f"Contact: {OURS[:-1]};line=old>;expires=3000"], 60),
-        ([f"Contact: {OTHER};expires=70"], 70),  # a single one, in its own way
+        ([f"Contact: {OTHER};expires=70"], 70),  # a single Contact, rewritten by the registrar
         ([f"Contact: {OTHER};expires=70", f"Contact: {OTHER};expires=80"], 600),
         ([f"Contact: {OURS}", "Expires: 90"], 90),
         ([f"Contact: {OURS};expires=0", "Expires: 90"], 0),
-        ([f"Contact: {OURS};expires=99999999999"], 0),  # which is no time at all
+        ([f"Contact: {OURS};expires=99999999999"], 0),  # out of range
         ([f"Contact: {OURS};expires=soon", "Expires: 90"], 90),
         ([f"Contact: {OURS}", "Expires: later"], 600),
-        ([f"Contact: {OURS[:-1]};expires=60", "Expires: 90"], 90),  # which nobody can read
+        ([f"Contact: {OURS[:-1]};expires=60", "Expires: 90"], 90),  # malformed Contact
         ([], 600),
     ],
 )
-def test_what_a_registrar_grants(lines, seconds):
+def test_granted_expiry_is_parsed(lines, seconds):
     head = ["SIP/2.0 200 OK", "Via: SIP/2.0/UDP 192.0.2.100;branch=z9hG4bK1", "CSeq: 1 REGISTER"]
     head += ["From: <sip:us@a>;tag=1", "To: <sip:us@a>;tag=2", "Call-ID: 1", *lines]
     response = parse("\r\n".join([*head, "", ""]).encode())

@@ -1,4 +1,4 @@
-"""A request as it goes on, byte for byte (RFC 3261 §16.6)."""
+"""Tests for the exact bytes of a forwarded request (RFC 3261 §16.6)."""
 
 from contextlib import nullcontext
 
@@ -21,7 +21,7 @@ from tests.unit.routing.bench import registered, relay_of, request, world
 TARGET = target_for(b"sip:bob@192.0.2.2:5060")
 
 
-def test_a_forwarded_request_differs_only_where_it_must(tmp_path):
+def test_forwarded_request_differs_only_where_required(tmp_path):
     message = request(headers="X-Odd:  Spaced \t,value |s: folded|x-odd: again", max_forwards="10")
     relay = relay_of(world(tmp_path), message)
     sent = relay.build(TARGET, b"z9hG4bKx", 0, 0)
@@ -39,12 +39,10 @@ def test_a_forwarded_request_differs_only_where_it_must(tmp_path):
     ("methods", "there"),
     [
         ("INVITE UPDATE NOTIFY REFER SUBSCRIBE", b"<sip:a@192.0.2.1:5060>"),
-        ("BYE INFO PRACK MESSAGE", b"<sip:a@10.0.0.1>"),  # which no later request goes by
+        ("BYE INFO PRACK MESSAGE", b"<sip:a@10.0.0.1>"),  # not target refresh requests
     ],
 )
-def test_a_side_behind_a_nat_is_named_where_it_is_unless_the_policy_names_another(
-    tmp_path, methods, there, given
-):
+def test_nated_contact_is_fixed_unless_policy_sets_another(tmp_path, methods, there, given):
     for method in methods.split():
         message = request(method, headers="Contact: <sip:a@10.0.0.1>", to_tag="b")
         relay = relay_of(world(tmp_path), message)
@@ -56,7 +54,7 @@ def test_a_side_behind_a_nat_is_named_where_it_is_unless_the_policy_names_anothe
 @pytest.mark.parametrize(
     ("from_caller", "own", "other"), [(True, CALLER, CALLEE), (False, CALLEE, CALLER)]
 )
-def test_a_side_that_is_where_our_route_says_is_not_named_anew(tmp_path, from_caller, own, other):
+def test_contact_is_not_rewritten_if_flow_token_matches_source(tmp_path, from_caller, own, other):
     relay = relay_of(world(tmp_path), request(headers="Contact: <sip:a@10.0.0.1>", to_tag="b"))
     relay.from_caller, reach = from_caller, relay.source.reach
     for side, is_told in ((own, False), (other, True)):
@@ -65,7 +63,7 @@ def test_a_side_that_is_where_our_route_says_is_not_named_anew(tmp_path, from_ca
         assert (relay.changes is not None) == is_told
 
 
-def test_a_side_that_is_at_its_contact_again_is_not_named_anew(tmp_path):
+def test_contact_is_not_rewritten_if_it_matches_source_again(tmp_path):
     relay = relay_of(world(tmp_path), request(headers="Contact: <sip:a@192.0.2.1>", to_tag="b"))
     relay.tokens = flow_token(relay.worker.signer, CALLER, b"c1", b"sip:a@192.0.2.1", b"1.2.3.4:5")
     relay.tokens += b";names=forged"
@@ -74,7 +72,7 @@ def test_a_side_that_is_at_its_contact_again_is_not_named_anew(tmp_path):
     assert relay.changes is None
 
 
-def test_a_phone_is_called_from_the_listener_that_it_knows_while_there_is_one(tmp_path):
+def test_phone_is_called_from_its_listener_if_that_still_exists(tmp_path):
     relay = relay_of(world(tmp_path, "192.0.2.100:5060", "192.0.2.100:5070"), request(), 1)
     known = [b"192.0.2.100:5060", b"192.0.2.100:5080", b""]
     ways = [relay.way_out(target_for(TARGET.uri, b"", each), relay.source) for each in known]
@@ -83,7 +81,7 @@ def test_a_phone_is_called_from_the_listener_that_it_knows_while_there_is_one(tm
     assert relay.way_out(target_for(TARGET.uri, b"", known[1]), relay.source) == 0, "as the call"
 
 
-def test_addresses_that_are_known_by_their_text_have_a_bound(tmp_path):
+def test_address_literal_cache_is_limited(tmp_path):
     relay = relay_of(world(tmp_path), request())
     known = relay.worker.literals
     known.update(dict.fromkeys(range(65_535)))
@@ -92,12 +90,12 @@ def test_addresses_that_are_known_by_their_text_have_a_bound(tmp_path):
         assert len(known) == size
 
 
-def test_max_forwards_is_put_in_where_absent(tmp_path):
+def test_max_forwards_is_added_if_absent(tmp_path):
     relay = relay_of(world(tmp_path), request(max_forwards=""))
     assert parse(relay.build(TARGET, b"z9hG4bKx", 0, 0)).max_forwards == 70
 
 
-def test_record_route_names_the_listener_and_two_when_they_differ(tmp_path):
+def test_double_record_route_when_listeners_differ(tmp_path):
     both = world(tmp_path, "192.0.2.100:5060", "[2001:db8::100]:5060")
     relay = relay_of(both, request())
     relay.record_route = True
@@ -109,7 +107,7 @@ def test_record_route_names_the_listener_and_two_when_they_differ(tmp_path):
     assert back.startswith(b"<sip:192.0.2.100:5060;lr;r2=on;k=")
 
 
-def test_path_goes_before_what_is_left_of_the_route(tmp_path):
+def test_path_precedes_remaining_route_entries(tmp_path):
     here = world(tmp_path)
     path = "<sip:192.0.2.50;lr>, <sip:10.0.0.9;lr>"
     target = registered(here, "sip:bob@10.0.0.2:5060", "192.0.2.50:5060", path)
@@ -123,7 +121,7 @@ def test_path_goes_before_what_is_left_of_the_route(tmp_path):
     assert relay.next_hop(target).host == b"192.0.2.50"
 
 
-def test_the_next_hop_is_what_the_policy_says_or_path_route_received_or_target(tmp_path):
+def test_next_hop_precedence_is_policy_path_route_received_target(tmp_path):
     here, uri, nat = world(tmp_path), "sip:bob@10.0.0.2:5062", "203.0.113.5:40001"
     plain, routed = (relay_of(here, request(headers=h)) for h in ("", "Route: <sip:192.0.2.60;lr>"))
     behind_nat, behind_proxy = (
@@ -138,7 +136,7 @@ def test_the_next_hop_is_what_the_policy_says_or_path_route_received_or_target(t
         (routed, behind_proxy, "192.0.2.50:5060"),
         (routed, behind_nat, "192.0.2.60:5060"),
     ]
-    for relay, target, place in ways * 2:  # what is remembered of one holds for no other
+    for relay, target, place in ways * 2:  # twice, to check that cached hops are not mixed up
         assert relay.find(target, None).hostport == place.encode()
 
 
@@ -149,10 +147,11 @@ def test_the_next_hop_is_what_the_policy_says_or_path_route_received_or_target(t
         (STREAM_LISTENERS, b"sip:gw@192.0.2.50:5060", b"tcp"),
         (STREAM_LISTENERS + 1, b"sip:gw@192.0.2.50", b"tls"),
         (STREAM_LISTENERS + 1, b"sip:gw@192.0.2.50;transport=udp", b"udp"),
-        (STREAM_LISTENERS + 2, b"sip:gw@192.0.2.50", b""),  # a browser cannot be called
+        # no connection can be opened to a browser
+        (STREAM_LISTENERS + 2, b"sip:gw@192.0.2.50", b""),
     ],
 )
-def test_within_a_call_the_recorded_route_says_how(tmp_path, listener, uri, transport):
+def test_in_dialog_transport_follows_record_route(tmp_path, listener, uri, transport):
     here = world(tmp_path)
     ours = [address_by(here.listeners[0], each) for each in (TCP, TLS, WS)]
     here.worker.identity = Identity(here.listeners, here.domains, tuple(ours))
@@ -213,7 +212,7 @@ def test_each_address_and_path_has_its_own_branch(tmp_path):
     assert len({branch[23:31] for branch in branches}) == 1  # one loop hash
 
 
-def test_a_branch_stands_for_the_whole_request_as_it_came(tmp_path):
+def test_branch_depends_on_request_as_received(tmp_path):
     here = world(tmp_path)
     routes = [f"Route: <sip:192.0.2.60;lr>, <sip:192.0.2.{n};lr>" for n in (61, 61, 62)]
     first, redirected, routed = (relay_of(here, request(headers=each)) for each in routes)
@@ -221,7 +220,7 @@ def test_a_branch_stands_for_the_whole_request_as_it_came(tmp_path):
     assert first.branch(TARGET, 0) == redirected.branch(TARGET, 0) != routed.branch(TARGET, 0)
 
 
-def test_who_has_no_tag_is_hidden_without_one(tmp_path):
+def test_anonymised_from_gets_no_tag_if_original_had_none(tmp_path):
     relay = relay_of(world(tmp_path), parse(request().data.replace(b";tag=a", b"")))
     relay.hide_caller()
     shown = parse(relay.build(TARGET, b"z9hG4bKx", 0, 0)).named(b"From")
@@ -249,7 +248,7 @@ route = st.sampled_from(
 
 @settings(suppress_health_check=[HealthCheck.function_scoped_fixture], max_examples=60)
 @given(lines=st.lists(st.lists(route, min_size=1, max_size=3), min_size=1, max_size=3))
-def test_whatever_the_route_looks_like_it_goes_on_whole(tmp_path, lines):
+def test_any_route_set_is_forwarded_intact(tmp_path, lines):
     here = world(tmp_path)
     headers = "|".join("Route: " + ", ".join(line) for line in lines)
     relay = relay_of(here, request(headers=headers))
@@ -265,13 +264,13 @@ def test_whatever_the_route_looks_like_it_goes_on_whole(tmp_path, lines):
 
 
 @pytest.mark.parametrize(("came", "goes"), [("1", 0), ("2", 1), ("", 70)])
-def test_a_request_has_one_hop_less(tmp_path, came, goes):
+def test_max_forwards_is_decremented(tmp_path, came, goes):
     relay = relay_of(world(tmp_path), request(max_forwards=came))
     assert parse(relay.build(TARGET, b"z9hG4bKx", 0, 0)).max_forwards == goes
 
 
-def test_a_name_is_resolved_with_its_port(tmp_path):
-    """RFC 3263 §4.2: no SRV record counts then."""
+def test_host_name_is_resolved_with_its_port(tmp_path):
+    """With an explicit port, SRV records are not used (RFC 3263 §4.2)."""
     here, asked = world(tmp_path), []
     here.worker.resolve = lambda *question: asked.append(question[:2])
     registered(

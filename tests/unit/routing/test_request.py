@@ -1,4 +1,4 @@
-"""What a policy sees of a request, and what its mistakes cost."""
+"""Tests for the policy's `Request` object: replies, outcomes and errors."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ def seen(here: World, **options: str) -> Request:
     return Request(here.worker, request(**options), CALLER, 0)  # type: ignore[arg-type]
 
 
-def test_a_response_goes_no_further_than_to_the_host_it_came_from(tmp_path):
+def test_response_is_sent_only_to_source_host(tmp_path):
     here = world(tmp_path)
     source = address("203.0.113.5:40001")
 
@@ -39,7 +39,7 @@ def test_a_response_goes_no_further_than_to_the_host_it_came_from(tmp_path):
     assert goes_to("203.0.113.5:5062;branch=z9hG4bKa", connected) == "203.0.113.5:40001"
 
 
-def test_only_the_first_final_answer_goes_out(tmp_path):
+def test_only_first_final_response_is_sent(tmp_path):
     here = world(tmp_path)
     asked = seen(here, headers="Record-Route: <sip:192.0.2.60;lr>|Timestamp: 54|Subject: x")
     asked.reply(180)
@@ -71,7 +71,7 @@ def relayed(here: World, **options: str) -> tuple[int, list[Sent]]:
         ({}, 0),
     ],
 )
-def test_an_outcome_tells_what_the_caller_was_told(tmp_path, options, status):
+def test_outcome_has_status_sent_to_caller(tmp_path, options, status):
     told, sent = relayed(world(tmp_path), **options)
     assert told == status
     if status:
@@ -80,7 +80,7 @@ def test_an_outcome_tells_what_the_caller_was_told(tmp_path, options, status):
         assert [one.to for one in sent] == [CALLER, BOB]
 
 
-def test_a_full_worker_says_so_before_it_accepts(tmp_path):
+def test_full_worker_sends_503_before_creating_transaction(tmp_path):
     here = World(tmp_path, capacity=1)
     told, sent = relayed(here)
     assert told == 503
@@ -88,14 +88,14 @@ def test_a_full_worker_says_so_before_it_accepts(tmp_path):
     assert here.left() == (0, 0, 0)
 
 
-def test_no_target_at_all(tmp_path):
+def test_relay_to_no_targets_yields_480(tmp_path):
     here = world(tmp_path)
     assert seen(here).relay([]).status == 480
     assert [one.message.status for one in here.collect()] == [100, 480]
 
 
 @pytest.mark.parametrize("options", [{}, {"profiles": []}])
-def test_no_target_after_a_relay_that_has_failed(tmp_path, options):
+def test_relay_to_no_targets_after_failed_relay_yields_480(tmp_path, options):
     policy = "await request.relay(request.lookup())\nrequest.relay([])"
     kit = with_policy(tmp_path, policy, domains=["example.com"], **options)
     kit.register("sip:bob@example.com", "sip:bob@192.0.2.2:5060")
@@ -105,7 +105,7 @@ def test_no_target_after_a_relay_that_has_failed(tmp_path, options):
     assert kit.world.left() == (0, 0, 0)
 
 
-def test_an_answer_or_a_drop_ends_the_matter(tmp_path):
+def test_relay_after_reply_or_drop_sends_nothing(tmp_path):
     here = world(tmp_path)
     answered = seen(here)
     answered.reply(404)
@@ -117,7 +117,7 @@ def test_an_answer_or_a_drop_ends_the_matter(tmp_path):
     assert [one.message.status for one in here.collect()] == [404]
 
 
-def test_relays_under_way_are_one_fork_with_one_outcome(tmp_path):
+def test_concurrent_relays_share_one_fork_and_outcome(tmp_path):
     asked = seen(world(tmp_path))
     first = asked.relay([target_for(b"sip:bob@192.0.2.2")])
     second = asked.relay([target_for(b"sip:bob@192.0.2.3")])
@@ -126,7 +126,7 @@ def test_relays_under_way_are_one_fork_with_one_outcome(tmp_path):
     assert asked.context.open == 2
 
 
-def test_a_bad_uri_that_a_policy_meets_is_the_callers_fault(tmp_path):
+def test_bad_message_raised_in_policy_yields_400_not_policy_error(tmp_path):
     async def curious(request: Request) -> None:
         raise BadMessage("Contact: no URI", 400)
 
@@ -148,7 +148,7 @@ def test_a_bad_uri_that_a_policy_meets_is_the_callers_fault(tmp_path):
         ("sip:alice@notexample.com", "False False"),
     ],
 )
-def test_nobody_is_a_colleague_who_would_not_be_asked_for_his_password(tmp_path, caller, said):
+def test_is_from_colleague_implies_is_from_us(tmp_path, caller, said):
     asked = "request.reply(200, f'{request.is_from_colleague} {request.is_from_us}')"
     sent = with_policy(tmp_path, asked).request("OPTIONS", "sip:bob@example.com", caller=caller)
     assert sent[-1].line == f"200 {said}"
@@ -166,7 +166,7 @@ def test_nobody_is_a_colleague_who_would_not_be_asked_for_his_password(tmp_path,
         ("reply(200, str(len(request.lookup('sip:deaf@example.com'))))", "200 0"),
     ],
 )
-def test_what_comes_of_a_step(tmp_path, step, said):
+def test_response_for_single_policy_call(tmp_path, step, said):
     kit = with_policy(
         tmp_path, f"request.save() if request.method == 'REGISTER' else request.{step}"
     )
@@ -180,7 +180,7 @@ def test_what_comes_of_a_step(tmp_path, step, said):
 @pytest.mark.parametrize(
     ("method", "www", "status"), [("OPTIONS", True, 401), ("REGISTER", False, 407)]
 )
-def test_a_policy_says_as_what_it_asks_for_a_password(tmp_path, method, www, status):
+def test_www_argument_selects_401_or_407(tmp_path, method, www, status):
     kit = with_policy(tmp_path, f"await request.authorize(www={www})", users={"alice": "x"})
     assert (
         kit.request(method, "sip:example.com", to="sip:alice@example.com")[-1].message.status
@@ -188,7 +188,7 @@ def test_a_policy_says_as_what_it_asks_for_a_password(tmp_path, method, www, sta
     )
 
 
-def test_a_certificate_has_any_number_of_names(tmp_path):
+def test_peer_names_lists_all_certificate_names(tmp_path):
     source = address_by(CALLER, TLS, 7, b"a,b,c")
     assert Request(world(tmp_path).worker, request(), source, 0).peer_names == ("a", "b", "c")
 
@@ -206,26 +206,26 @@ TWO = {"c": {"order": "listed", "members": {n: {"uri": f"sip:192.0.2.{n}"} for n
         ("silence=0.3", 0, ["192.0.2.51:5060 INVITE"]),
     ],
 )
-def test_a_policy_says_how_gateways_are_tried(tmp_path, option, status, then):
+def test_relay_to_options_control_failover(tmp_path, option, status, then):
     kit = with_policy(tmp_path, f"await request.relay_to(b'c', {option})", gateways=TWO)
     invite = kit.request("INVITE", "sip:1@example.com")[-1]
     sent = (kit.answer(invite, status) if status else []) + kit.advance(0.4)
     assert [str(one)[:22] for one in sent if one.line[:6] in ("INVITE", "CANCEL")][:1] == then
 
 
-def test_the_number_that_is_routed_is_the_one_that_a_policy_has_made(tmp_path):
+def test_routes_use_number_changed_by_policy(tmp_path):
     steps = "request.change_uri(user='2')\nawait request.relay_to(request.routes())"
     kit = with_policy(tmp_path, steps, gateways=TWO, routes={"1": ["50"], "2": ["51"]})
     assert kit.request("INVITE", "sip:1@example.com")[-1].to.host == b"192.0.2.51"
 
 
-def test_who_names_our_host_without_our_port_is_no_colleague(tmp_path):
+def test_from_with_local_host_but_other_port_is_not_local(tmp_path):
     asked = "request.reply(200, f'{request.is_from_colleague} {request.is_from_us}')"
     kit = with_policy(tmp_path, asked, listeners=("192.0.2.100:5070",))
     sent = kit.request("OPTIONS", "sip:bob@192.0.2.100:5070", caller="sip:alice@192.0.2.100")
     assert sent[-1].line == "200 False False"
 
 
-def test_nothing_is_relayed_behind_a_question_that_nobody_awaits(tmp_path):
+def test_relay_after_unawaited_call_yields_500(tmp_path):
     kit = with_policy(tmp_path, "request.sleep(1)\nrequest.relay()")
     assert [one.message.status for one in kit.request("MESSAGE", "sip:bob@192.0.2.2")] == [500]

@@ -1,4 +1,4 @@
-"""Route pre-processing (RFC 3261 §16.4): what of the Route is ours, and whether it may be used."""
+"""Tests for Route preprocessing (RFC 3261 §16.4), loop detection and flow tokens."""
 
 from __future__ import annotations
 
@@ -44,16 +44,17 @@ def cookie_of(here: World, message: Message) -> str:
         (f"{OURS}, {OURS}, {OURS}, {THEIRS}", [THEIRS]),
         (f"{THEIRS}, {OURS}", [THEIRS, OURS]),
         ("<sip:example.com;lr>", []),
-        ("<sip:bob@192.0.2.100;lr>", ["<sip:bob@192.0.2.100;lr>"]),  # with a user it is a person
+        # a URI with a user part is not the proxy
+        ("<sip:bob@192.0.2.100;lr>", ["<sip:bob@192.0.2.100;lr>"]),
     ],
 )
-def test_our_own_entries_are_taken_off_the_top(tmp_path, route, left):
+def test_own_route_entries_are_removed_from_top(tmp_path, route, left):
     relay = relay_of(world(tmp_path), request(headers=f"Route: {route}"))
     assert not prepare_routes(relay)
     assert [value.decode() for value in relay.routes()] == left
 
 
-def test_the_cookie_is_good_from_either_end_of_the_dialog(tmp_path):
+def test_route_cookie_is_valid_in_both_directions(tmp_path):
     here = world(tmp_path)
     cookie = cookie_of(here, request())
     ours = f"Route: <sip:192.0.2.100:5060;lr;k={cookie}>"
@@ -71,14 +72,14 @@ def test_the_cookie_is_good_from_either_end_of_the_dialog(tmp_path):
 
 
 @pytest.mark.parametrize("value", ["", "k", "k=", "k=0123456789abcdef", "k={}0"])
-def test_a_cookie_that_is_none(tmp_path, value):
+def test_invalid_route_cookie_is_rejected(tmp_path, value):
     here = world(tmp_path)
     value = value.format(cookie_of(here, request()))
     headers = f"Route: <sip:192.0.2.100:5060;lr;{value}>" if value else f"Route: {OURS}"
     assert not prepare_routes(relay_of(here, request("BYE", headers=headers)))
 
 
-def test_two_entries_in_one_line_are_two_and_each_says_its_part(tmp_path):
+def test_two_route_entries_in_one_line_both_contribute_tokens(tmp_path):
     here = world(tmp_path)
     k = cookie_of(here, request())
     ours = f"<sip:192.0.2.100:5060;lr;caller=a>, <sip:192.0.2.100:5060;lr;callee=b;k={k}>"
@@ -88,7 +89,7 @@ def test_two_entries_in_one_line_are_two_and_each_says_its_part(tmp_path):
 
 
 @pytest.mark.parametrize(("mark", "host"), [("k=0123456789abcdef", 100), ("did=7.1", 2)])
-def test_a_strict_router_has_put_the_target_last_even_if_that_is_us(tmp_path, mark, host):
+def test_last_route_from_strict_router_is_target_even_if_local(tmp_path, mark, host):
     here = world(tmp_path)
     last = f"sip:192.0.2.{host}:5060;lr;k={cookie_of(here, request())}"
     uri = f"sip:192.0.2.100;lr;{mark}"
@@ -98,7 +99,7 @@ def test_a_strict_router_has_put_the_target_last_even_if_that_is_us(tmp_path, ma
     assert parse(relay.build(TARGET, b"z9hG4bKx", 0, 0)).named(b"Route") == []
 
 
-def test_a_strict_router_before_us_is_undone(tmp_path):
+def test_request_from_strict_router_is_restored(tmp_path):
     here = world(tmp_path)
     uri = f"sip:192.0.2.100:5060;lr;k={cookie_of(here, request())}"
     headers = f"Route: {THEIRS}, <sip:bob@192.0.2.2>"
@@ -111,14 +112,14 @@ def test_a_strict_router_before_us_is_undone(tmp_path):
 @pytest.mark.parametrize(
     "uri", ["sip:192.0.2.100", "sip:192.0.2.7;lr;k=0123456789abcdef", "sip:bob@192.0.2.100;k=1"]
 )
-def test_a_request_to_a_server_with_a_route_is_no_strict_router(tmp_path, uri):
+def test_request_to_server_with_route_is_not_strict_routing(tmp_path, uri):
     relay = relay_of(world(tmp_path), request(uri=uri, headers=f"Route: {THEIRS}"))
     assert not prepare_routes(relay)
     assert relay.request_uri == uri.encode()
     assert relay.routes() == [THEIRS.encode()]
 
 
-def test_the_last_of_our_entries_says_by_which_listener_to_leave(tmp_path):
+def test_last_own_route_entry_selects_outgoing_listener(tmp_path):
     here = world(tmp_path, "192.0.2.100:5060", "198.51.100.1:5060")
     k = cookie_of(here, request())
     usual = relay_of(here, request(headers=f"Route: <sip:198.51.100.1:5060;lr;k={k}>"), listener=1)
@@ -130,15 +131,15 @@ def test_the_last_of_our_entries_says_by_which_listener_to_leave(tmp_path):
     assert relay.leave_by == 1
     relay = relay_of(here, request(headers=f"Route: <sip:example.com;lr;k={k}>"), listener=1)
     prepare_routes(relay)
-    assert relay.leave_by == 1  # a domain says nothing: by the one it came in
+    assert relay.leave_by == 1  # a domain names no listener, so the incoming one is used
     relay = relay_of(here, request(headers="Route: <sip:192.0.2.100;lr>"))
     prepare_routes(relay)
-    assert relay.leave_by == -1  # an outbound proxy, and no call yet that has left by anything
+    assert relay.leave_by == -1  # a preloaded outbound proxy Route selects no listener
 
 
 @pytest.mark.parametrize(("epoch", "heard"), [(0, "alice <- INFO"), (7, "bob <- 404")])
-def test_a_call_that_opensips_has_set_up_need_not_have_a_did(tmp_path, epoch, heard):
-    """Its Route has nothing of ours; each of our own calls has a did, by which we know it."""
+def test_call_set_up_by_opensips_needs_no_dialog_id(tmp_path, epoch, heard):
+    """Its Route has no sipherd parameters. Calls set up by sipherd always carry a `did`."""
     flow = Flow(tmp_path)
     phones = [f"registered {name} 192.0.2.{n}:5060" for n, name in enumerate(("alice", "bob"), 1)]
     flow.run(["world dialogs=99", *phones, "invite alice bob", "reply bob 200", "ack alice"])
@@ -156,7 +157,7 @@ def test_a_call_that_opensips_has_set_up_need_not_have_a_did(tmp_path, epoch, he
 
 
 @pytest.mark.parametrize(("side", "from_caller"), [("alice", True), ("bob", False)])
-def test_a_call_is_known_by_its_did_under_another_secret(tmp_path, side, from_caller):
+def test_call_is_matched_by_dialog_id_after_secret_change(tmp_path, side, from_caller):
     flow = Flow(tmp_path)
     phones = [f"registered {name} 192.0.2.{n}:5060" for n, name in enumerate(("alice", "bob"), 1)]
     flow.run(["world dialogs=99", *phones, "invite alice bob", "reply bob 200", "ack alice"])
@@ -173,7 +174,7 @@ TARGET = target_for(b"sip:bob@192.0.2.2:5060")
 BOB = address("192.0.2.2:5060")
 
 
-def test_only_the_same_request_of_the_same_sender_is_a_loop(tmp_path):
+def test_only_identical_request_from_same_sender_is_a_loop(tmp_path):
     here = world(tmp_path)
     first = relay_of(here, request())
     assert not has_looped(first, address("192.0.2.1:5060"))
@@ -184,34 +185,38 @@ def test_only_the_same_request_of_the_same_sender_is_a_loop(tmp_path):
         return has_looped(relay_of(here, request(vias=vias, uri=uri, headers=headers)), BOB)
 
     again = (bob, ours, "192.0.2.2;branch=z9hG4bKa")
-    assert not loops(bob, ours, "192.0.2.1;branch=z9hG4bKa")  # sent back by who got it first
+    assert not loops(bob, ours, "192.0.2.1;branch=z9hG4bKa")  # sent back by its first recipient
     assert loops(*again)
     assert not loops(*again, uri="sip:carol@192.0.2.2")
     assert not loops(bob, f"{ours}0", again[2])
     assert not loops(*again, headers="Route: <sip:192.0.2.60;lr>")
-    assert not loops(bob, ours.replace("2.100", "2.101"), "192.0.2.2;branch=z9hG4bKa")  # another's
-    assert not loops(bob, ours, "192.0.2.2:5070;branch=z9hG4bKa")  # another phone there
+    # another proxy's Via
+    assert not loops(bob, ours.replace("2.100", "2.101"), "192.0.2.2;branch=z9hG4bKa")
+    assert not loops(bob, ours, "192.0.2.2:5070;branch=z9hG4bKa")  # another phone on that host
     behind_nat = "192.0.2.2;branch=z9hG4bKa;received=203.0.113.9"
-    assert not loops(bob, ours, behind_nat)  # who says the same of itself elsewhere
-    assert not loops(bob, ours, "10.0.0.9;branch=z9hG4bKa;received=192.0.2.2")  # its neighbour
+    assert not loops(bob, ours, behind_nat)  # the same Via behind another NAT
+    # another phone behind the same NAT
+    assert not loops(bob, ours, "10.0.0.9;branch=z9hG4bKa;received=192.0.2.2")
 
 
 @pytest.mark.parametrize(("times", "looped"), [(SPIRALS, False), (SPIRALS + 1, True)])
-def test_no_call_comes_by_so_often(tmp_path, times, looped):
-    """However it has changed: phones may be registered at each other."""
+def test_too_many_spirals_count_as_loop(tmp_path, times, looped):
+    """The limit applies however the request has changed, because contacts may point at each
+    other.
+    """
     ours = [f"192.0.2.100:5060;branch=z9hG4bK{number}" for number in range(times)]
     relay = relay_of(world(tmp_path), request(vias=("192.0.2.2;branch=z9hG4bKb", *ours, "a.test")))
     assert has_looped(relay, BOB) == looped
 
 
-def test_earlier_visits_are_counted_and_the_first_is_known(tmp_path):
+def test_spirals_are_counted_and_first_branch_is_found(tmp_path):
     here = world(tmp_path)
     first = relay_of(here, request(vias=("192.0.2.1;branch=z9hG4bKa",)))
     ours = f"192.0.2.100:5060;branch={first.branch(TARGET, 0).decode()}"
     spiral = relay_of(
         here, request(vias=("192.0.2.2;branch=z9hG4bKb", ours, "192.0.2.1;branch=z9hG4bKa"))
     )
-    beside = "192.0.2.100:5070;branch=z9hG4bKc"  # another server on our machine
+    beside = "192.0.2.100:5070;branch=z9hG4bKc"  # another server on the same host
     assert visits(relay_of(here, request(vias=(beside, "192.0.2.1;branch=z9hG4bKa")))) == 0
     assert visits(first) == 0
     assert visits(spiral) == 1
@@ -227,7 +232,7 @@ def test_earlier_visits_are_counted_and_the_first_is_known(tmp_path):
     assert first_branch(relay_of(here, request(vias=made_up))) == b""
 
 
-# -- Flow tokens: only we can make one, and it counts for one Contact in one call -----------------
+# -- Flow tokens: signed by the proxy, and valid for one Contact in one call ----------------------
 
 
 SIGNER = Signer(b"sixteen bytes or more")
@@ -238,7 +243,7 @@ CONTACT = b"sip:bob@10.0.0.5:5060;ob"
     "reach",
     [b"203.0.113.8:40001", b"[2001:db8::9]:5062", b"203.0.113.8:4000;transport=tls;flow=1a2b"],
 )
-def test_a_token_says_where_a_contact_is_reached(reach):
+def test_flow_token_gives_reachable_address_of_contact(reach):
     token = flow_token(SIGNER, CALLEE, b"call", CONTACT, reach)
     assert parse_uri(b"sip:192.0.2.100:5060;lr" + token).param(b"callee")
     assert reach_in(SIGNER, token, CALLEE, b"call", CONTACT) == reach
@@ -249,12 +254,12 @@ def test_a_token_says_where_a_contact_is_reached(reach):
     assert reach_in(SIGNER, other + token, CALLEE, b"call", CONTACT) == reach, "of two phones"
 
 
-def test_a_token_is_the_same_on_every_node():
+def test_flow_token_is_same_on_every_node():
     token = flow_token(SIGNER, CALLEE, b"call", CONTACT, b"203.0.113.8:4000;transport=tls;flow=1a")
     assert token == b";callee=203.0.113.8:4000~transport+tls~flow+1a~f3354d7679183fca"
 
 
-def test_an_answer_says_once_where_the_callee_is():
+def test_callee_flow_token_is_added_to_response_once():
     route, reach = b"<sip:192.0.2.100:5060;lr", b"203.0.113.8:40001"
     answer = response(200, routes=b"Record-Route: %b;k=0123456789abcdef>\r\n" % route)
     ((_, told),) = tell_caller(SIGNER, route, answer, CONTACT, reach)
@@ -266,7 +271,7 @@ def test_an_answer_says_once_where_the_callee_is():
         assert tell_caller(SIGNER, route, response(200, routes=routes), CONTACT, reach) == ()
 
 
-def test_a_token_counts_for_nothing_else():
+def test_flow_token_is_invalid_for_other_party_call_or_contact():
     token = flow_token(SIGNER, CALLEE, b"call", CONTACT, b"203.0.113.8:40001")
     assert not reach_in(SIGNER, token, CALLER, b"call", CONTACT)
     assert not reach_in(SIGNER, token, CALLEE, b"other", CONTACT)
@@ -277,18 +282,19 @@ def test_a_token_counts_for_nothing_else():
     assert not reach_in(SIGNER, b";callee=", CALLEE, b"call", CONTACT)
 
 
-def test_a_contact_that_leads_to_its_phone():
+def test_contact_is_rewritten_to_reachable_address():
     assert contact_at(CONTACT, b"203.0.113.8:40001") == b"<sip:bob@203.0.113.8:40001;ob>"
     assert (
         contact_at(CONTACT, b"192.0.2.8:1;transport=tcp")
         == b"<sip:bob@192.0.2.8:1;ob;transport=tcp>"
     )
-    for said in (b";ob", b";transport=ws;ob", b";ob;Transport=WS"):  # once: RFC 3261 §19.1.1
+    # transport appears only once (RFC 3261 §19.1.1)
+    for said in (b";ob", b";transport=ws;ob", b";ob;Transport=WS"):
         flow = contact_at(b"sip:x@df7jal.invalid" + said, b"[2001:db8::9]:80;transport=wss;flow=1")
         assert flow == b"<sip:x@[2001:db8::9]:80;ob;transport=wss;flow=1>"
 
 
-def test_a_loop_is_found_however_many_have_sent_it_on_since(tmp_path):
+def test_loop_is_detected_after_any_number_of_hops(tmp_path):
     here = world(tmp_path)
     first = relay_of(here, request())
     ours = "192.0.2.100:5060;branch=" + first.branch(target_for(b"sip:a"), 0).decode()

@@ -1,4 +1,4 @@
-"""Requests that a policy sends of its own."""
+"""Tests for requests that a policy generates with `send_request`."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def office(tmp_path, policy=POLICY):
     return PolicyKit(tmp_path / "policy.py")
 
 
-def test_a_user_gets_it_on_all_phones(tmp_path):
+def test_request_to_user_is_sent_to_all_contacts(tmp_path):
     kit = office(tmp_path)
     kit.register("sip:bob@example.com", "sip:bob@192.0.2.2:5060")
     kit.register("sip:bob@example.com", "sip:bob@10.0.0.3:5060", source="192.0.2.3:4000")
@@ -58,7 +58,7 @@ def test_a_user_gets_it_on_all_phones(tmp_path):
 
 
 @pytest.mark.parametrize("name", ["Content-Type", "content-type", "c"])
-def test_it_says_once_of_what_type_its_body_is(tmp_path, name):
+def test_content_type_is_not_duplicated(tmp_path, name):
     text = POLICY.replace("timeout=5", f"timeout=5, headers='{name}: a/b\\r\\n'")
     kit = office(tmp_path, text)
     kit.register("sip:bob@example.com", "sip:bob@192.0.2.2:5060")
@@ -66,7 +66,7 @@ def test_it_says_once_of_what_type_its_body_is(tmp_path, name):
     assert sent.message.named(b"Content-Type") == [b"a/b"]
 
 
-def test_a_phone_gets_it_by_its_connection_while_that_is_open(tmp_path):
+def test_request_uses_connection_of_phone_while_open(tmp_path):
     kit, table, place = office(tmp_path), FlowTable.create(0, 7), address("203.0.113.9:40001")
     table.begin()
     flow = table.open(1, STREAM_LISTENERS, TCP, False, 0, place.sockaddr)
@@ -87,7 +87,7 @@ def test_a_phone_gets_it_by_its_connection_while_that_is_open(tmp_path):
     assert kit.request("OPTIONS", "sip:bob@example.com")[-1].line == "200 480"
 
 
-def test_its_call_id_leads_the_answers_to_this_worker(tmp_path):
+def test_generated_call_id_maps_to_sending_worker(tmp_path):
     kit = office(tmp_path)
     kit.world.worker.features[Toolbox].owns = lambda call_id: call_id[0] % 4 == 0
     found = set()
@@ -109,10 +109,10 @@ def test_its_call_id_leads_the_answers_to_this_worker(tmp_path):
         ((486, 200), (0, 200)),
         ((486, 300), (0, 486)),
         ((300, 200), (0, 200)),
-        ((200, 486), (200, 0)),  # nobody has to wait for the other
+        ((200, 486), (200, 0)),  # a 2xx completes the request without waiting for the other phone
     ],
 )
-def test_whoever_takes_it_counts_most_and_who_is_silent_least(tmp_path, statuses, said):
+def test_2xx_ranks_highest_and_timeout_lowest(tmp_path, statuses, said):
     kit = office(tmp_path)
     for place in ("192.0.2.2", "192.0.2.3"):
         kit.register("sip:bob@example.com", f"sip:bob@{place}:5060")
@@ -122,7 +122,7 @@ def test_whoever_takes_it_counts_most_and_who_is_silent_least(tmp_path, statuses
     assert told == [[f"200 {status} Said"] if status else [] for status in said]
 
 
-def test_a_phone_that_cannot_be_reached_does_not_speak_for_one_that_answers(tmp_path):
+def test_unreachable_contact_does_not_override_real_response(tmp_path):
     kit = office(tmp_path)
     for place in ("gone.example.net", "192.0.2.3"):
         kit.register("sip:bob@example.com", f"sip:bob@{place}:5060", source="192.0.2.3:5060")
@@ -130,13 +130,13 @@ def test_a_phone_that_cannot_be_reached_does_not_speak_for_one_that_answers(tmp_
     assert kit.answer(sent, 415, "Said")[0].line == "200 415 Said"
 
 
-def test_who_is_named_by_sips_gets_nothing_that_others_could_read(tmp_path):
+def test_sips_request_is_not_sent_over_insecure_transport(tmp_path):
     kit = office(tmp_path, POLICY.replace("request.uri.raw", "'sips:bob@example.com'"))
     kit.register("sip:bob@example.com", "sip:bob@192.0.2.2:5060")
     assert [one.line for one in kit.request("OPTIONS", "sip:example.com")] == ["200 480"]
 
 
-def test_what_a_policy_sends_twice_comes_twice(tmp_path):
+def test_two_identical_calls_send_two_distinct_requests(tmp_path):
     text = "    for _ in (1, 2):\n        request.send_request('MESSAGE', 'sip:a@192.0.2.9')\n"
     sent = office(tmp_path, f"async def on_request(request):\n{text}").request("OPTIONS", "sip:x@y")
     asked = [each.message for each in sent if each.message.is_request]
@@ -144,7 +144,7 @@ def test_what_a_policy_sends_twice_comes_twice(tmp_path):
     assert [len(set(kind)) for kind in zip(*names, strict=True)] == [2, 2, 2]
 
 
-def test_each_of_two_phones_with_the_same_contact_gets_it(tmp_path):
+def test_two_phones_with_same_contact_both_get_request(tmp_path):
     kit, aor = office(tmp_path), "sip:bob@example.com"
     places = ["203.0.113.1:4000", "203.0.113.2:4000"]
     for number, place in enumerate(places):
@@ -155,7 +155,7 @@ def test_each_of_two_phones_with_the_same_contact_gets_it(tmp_path):
     assert len({each.message.branch for each in sent}) == 2
 
 
-def test_what_two_workers_or_nodes_do_at_the_same_moment_is_not_the_same(tmp_path):
+def test_request_ids_differ_between_workers_and_nodes(tmp_path):
     causes = set()
     for node, process in ((1, 2), (1, 3), (2, 3)):
         folder = tmp_path / f"{node}-{process}"
@@ -167,14 +167,14 @@ def test_what_two_workers_or_nodes_do_at_the_same_moment_is_not_the_same(tmp_pat
     assert len(causes) == 3
 
 
-def test_a_phone_that_takes_calls_alone_gets_none(tmp_path):
+def test_phone_that_does_not_allow_method_is_skipped(tmp_path):
     kit, aor = office(tmp_path), "sip:bob@example.com"
     phone = {"Contact": "<sip:bob@192.0.2.2:5060>", "Allow": "INVITE, ACK, BYE"}
     kit.request("REGISTER", "sip:example.com", to=aor, headers=phone)
     assert kit.request("OPTIONS", aor)[-1].line == "200 480"
 
 
-def test_a_phone_gets_it_from_the_listener_that_it_knows(tmp_path):
+def test_request_is_sent_from_listener_of_binding(tmp_path):
     (tmp_path / "policy.py").write_text(POLICY)
     kit = PolicyKit(tmp_path / "policy.py", listeners=("192.0.2.100:5060", "192.0.2.100:5070"))
     contact = {"Contact": "<sip:bob@192.0.2.2:5060>"}
@@ -186,7 +186,7 @@ def test_a_phone_gets_it_from_the_listener_that_it_knows(tmp_path):
     assert (str(sent), sent.listener) == ("192.0.2.2:5060 MESSAGE sip:bob@192.0.2.2:5060", 1)
 
 
-def test_a_repeated_request_sends_the_same_again(tmp_path):
+def test_retransmitted_trigger_generates_identical_request(tmp_path):
     kit = office(tmp_path)
     kit.register("sip:bob@example.com", "sip:bob@192.0.2.2:5060")
     options = """
@@ -207,7 +207,7 @@ def test_a_repeated_request_sends_the_same_again(tmp_path):
 
 
 @pytest.mark.parametrize(("timeout", "told_after"), [(5, 5), (40, 32)])
-def test_nobody_answers_and_nobody_is_there(tmp_path, timeout, told_after):
+def test_timeout_yields_408_and_unregistered_user_480(tmp_path, timeout, told_after):
     kit = office(tmp_path, POLICY.replace("timeout=5", f"timeout={timeout}"))
     assert kit.request("OPTIONS", "sip:nobody@example.com")[-1].line == "200 480"
     (message,) = kit.request("OPTIONS", "sip:other@198.51.100.7")
@@ -216,17 +216,17 @@ def test_nobody_answers_and_nobody_is_there(tmp_path, timeout, told_after):
     assert kit.advance(told_after)[-1].line == "200 408"
 
 
-def test_a_user_may_be_named_by_our_address(tmp_path):
+def test_user_may_be_addressed_at_server_ip(tmp_path):
     kit = office(tmp_path)
     kit.register("sip:bob@192.0.2.100", "sip:bob@192.0.2.2:5060")
     for uri in ("sip:bob@192.0.2.100", "sip:bob@192.0.2.100:5060"):
         (message,) = kit.request("OPTIONS", uri)
         assert str(message) == "192.0.2.2:5060 MESSAGE sip:bob@192.0.2.2:5060"
-    (message,) = kit.request("OPTIONS", "sip:bob@192.0.2.100:7000")  # somebody else there
+    (message,) = kit.request("OPTIONS", "sip:bob@192.0.2.100:7000")  # another server on that host
     assert str(message) == "192.0.2.100:7000 MESSAGE sip:bob@192.0.2.100:7000"
 
 
-def test_work_by_the_clock_sends(tmp_path):
+def test_periodic_task_can_send_requests(tmp_path):
     kit = office(
         tmp_path,
         """
@@ -263,7 +263,7 @@ async def on_request(request):
         ("'MESSAGE', 'tel:1'", 400),
     ],
 )
-def test_what_is_not_sent(tmp_path, arguments, status):
+def test_invalid_send_request_arguments_are_rejected(tmp_path, arguments, status):
     kit = office(
         tmp_path,
         f"async def on_request(request):\n    request.send_request({arguments})\n"
@@ -273,7 +273,7 @@ def test_what_is_not_sent(tmp_path, arguments, status):
     assert answer.message.status == status
 
 
-def test_what_is_for_the_server_alone_to_write():
+def test_dialog_methods_and_core_headers_are_rejected():
     for method in ("INVITE", "ACK", "CANCEL", "BYE", "PRACK", "UPDATE", "message", "INFO x"):
         with pytest.raises(ValueError, match=f"a policy sends no {method} of its own"):
             checked(Wanted(method, b"sip:a@b", b"sip:c@d", b"", b""))
@@ -284,7 +284,7 @@ def test_what_is_for_the_server_alone_to_write():
             checked(Wanted("MESSAGE", b"sip:a@b", b"sip:c@d", lines, b""))
 
 
-def test_a_phone_behind_a_proxy_gets_it_by_that(tmp_path):
+def test_request_follows_path_of_binding(tmp_path):
     kit = office(tmp_path)
     path = "<sip:192.0.2.70;lr>, <sip:192.0.2.71;lr>"
     kit.register("sip:bob@example.com", "sip:bob@10.0.0.7:5060", path=path)
@@ -293,7 +293,7 @@ def test_a_phone_behind_a_proxy_gets_it_by_that(tmp_path):
     assert sent.header("Route") == path
 
 
-def test_a_full_worker_sends_nothing_of_its_own(tmp_path):
+def test_full_worker_fails_generated_request_with_503(tmp_path):
     world, came = World(tmp_path, capacity=2), []
     phone = Telephone("alice", address("192.0.2.1:5060"))
     world.deliver(phone.request("MESSAGE", "sip:bob@192.0.2.2"), phone.at)
@@ -305,7 +305,7 @@ def test_a_full_worker_sends_nothing_of_its_own(tmp_path):
     assert world.count("sipherd:transactions_refused") == before + 1
 
 
-def test_two_works_of_one_moment_send_two_requests(tmp_path):
+def test_two_simultaneous_periodic_tasks_use_distinct_call_ids(tmp_path):
     work = (
         "@every(60)\nasync def {}(server):\n    server.send_request('OPTIONS', 'sip:192.0.2.8')\n"
     )

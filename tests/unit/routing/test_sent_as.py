@@ -1,4 +1,4 @@
-"""What a policy changes in an INVITE and its answers is what both sides go by from then on."""
+"""Tests that the dialog record follows policy changes to an INVITE and its responses."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ MOVED = b"sip:sales@moved.example.com"
 
 
 class Call:
-    """Alice calls bob through a policy that changes names and contacts."""
+    """A call from Alice to Bob through a policy that changes From, To and Contact."""
 
     def __init__(self, folder: Path, contact: bytes = SHOWN) -> None:
         self.contact = contact
@@ -78,7 +78,7 @@ class Call:
         return dialog.record()
 
 
-def test_the_record_has_what_was_sent(tmp_path):
+def test_record_stores_headers_as_forwarded(tmp_path):
     call = Call(tmp_path).set_up()
     assert call.bob.received[0].from_addr.display == b"Sales"
     record = call.record()
@@ -88,7 +88,7 @@ def test_the_record_has_what_was_sent(tmp_path):
     assert record.mangled_to_uri == b"sip:555@gateway.example.com"
 
 
-def test_while_it_rings_the_record_has_it_as_well(tmp_path):
+def test_early_dialog_stores_rewritten_contact(tmp_path):
     call = Call(tmp_path)
     call.deliver(call.alice.request("INVITE", "sip:bob@example.com"), call.alice)
     call.deliver(call.bob.reply(180, "INVITE"), call.bob)
@@ -96,7 +96,7 @@ def test_while_it_rings_the_record_has_it_as_well(tmp_path):
     assert (leg.contact, leg.flags) == (SHOWN_BOB, LEG_ELSEWHERE)
 
 
-def test_who_moves_is_where_the_policy_says_again(tmp_path):
+def test_target_refresh_stores_contact_rewritten_by_policy(tmp_path):
     call = Call(tmp_path).set_up()
     call.bob.at = address("198.51.100.2:5555")
     call.deliver(call.alice.in_dialog("INVITE"), call.alice)
@@ -105,7 +105,7 @@ def test_who_moves_is_where_the_policy_says_again(tmp_path):
     assert (record.caller.contact, record.callees[0].contact) == (MOVED, SHOWN_BOB)
 
 
-def test_requests_to_what_was_shown_are_valid(tmp_path):
+def test_requests_to_rewritten_contact_are_valid(tmp_path):
     call = Call(tmp_path).set_up()
     assert call.alice.peer.encode() == SHOWN_BOB
     call.deliver(call.alice.in_dialog("INFO"), call.alice)
@@ -116,7 +116,7 @@ def test_requests_to_what_was_shown_are_valid(tmp_path):
     assert call.fixed == [(SHOWN_BOB, SHOWN_BOB), (SHOWN, SHOWN), (elsewhere.encode(), SHOWN)]
 
 
-def test_a_bye_of_ours_has_the_names_that_each_side_knows(tmp_path):
+def test_local_bye_uses_from_and_to_known_to_each_party(tmp_path):
     call = Call(tmp_path).set_up()
     tracker = call.world.worker.dialogs
     assert tracker is not None
@@ -135,6 +135,6 @@ def test_a_bye_of_ours_has_the_names_that_each_side_knows(tmp_path):
     "contact",
     [b"sip:token-17@192.0.2.100:5060", b"sip:alice@example.com", b"sip:%b@h" % (b"x" * 600)],
 )
-def test_a_contact_that_leads_to_ourselves_is_for_the_policy_to_know(tmp_path, contact):
+def test_rewritten_contact_that_is_local_or_too_long_is_not_stored(tmp_path, contact):
     record = Call(tmp_path, contact).set_up().record()
     assert record.caller.contact == b"sip:alice@192.0.2.1:5060"

@@ -1,4 +1,4 @@
-"""What a policy does without a request."""
+"""Tests for the `Server` API, which a policy uses outside a request."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def kit(tmp_path: Path) -> PolicyKit:
 
 
 def run(kit: PolicyKit, work: Callable[[Server], Awaitable[object]]) -> list[object]:
-    """What comes of the work, as soon as it has come to its end."""
+    """Start `work` and return a list that receives its result when it finishes."""
     came: list[object] = []
 
     async def noted(server: Server) -> None:
@@ -38,7 +38,7 @@ def run(kit: PolicyKit, work: Callable[[Server], Awaitable[object]]) -> list[obj
     return came
 
 
-def test_work_waits_and_asks(kit):
+def test_task_can_sleep_and_run_sql_and_http_queries(kit):
     kit.database.script("CREATE TABLE banned (host TEXT); INSERT INTO banned VALUES ('192.0.2.9')")
     kit.web.answers["http://192.0.2.80/bans"] = (200, b'["192.0.2.8"]')
 
@@ -53,7 +53,7 @@ def test_work_waits_and_asks(kit):
     assert came == [([{"host": b"192.0.2.9"}], ["192.0.2.8"])]
 
 
-def test_without_lookups_the_web_gives_no_answer(kit):
+def test_http_get_fails_when_lookups_are_disabled(kit):
     kit.world.worker.features[Lookups] = None
 
     async def work(server: Server) -> object:
@@ -62,7 +62,7 @@ def test_without_lookups_the_web_gives_no_answer(kit):
     assert run(kit, work) == [HttpAnswer(failure="[lookups] enabled is false")]
 
 
-def test_it_knows_phones_calls_and_pipes(kit):
+def test_server_exposes_lookup_profiles_and_pipes(kit):
     kit.register("sip:bob@example.com", "sip:bob@192.0.2.2:5060")
 
     async def work(server: Server) -> object:
@@ -74,14 +74,14 @@ def test_it_knows_phones_calls_and_pipes(kit):
     assert run(kit, work) == [([b"sip:bob@192.0.2.2:5060"], [], [True, False], 0)]
 
 
-def test_it_knows_phones_that_take_no_calls(kit):
+def test_server_lookup_includes_phones_that_do_not_allow_invite(kit):
     bob = Telephone("bob", address("192.0.2.2:5060"))
     kit.world.core.policy = policies.with_registrar(policies.mute)
     kit.world.deliver(bob.register(headers="Allow: MESSAGE"), bob.at)
     assert len(Task(kit.world.worker).lookup("sip:bob@example.com")) == 1
 
 
-def test_its_log_lines_name_no_call(kit):
+def test_server_log_lines_have_no_call_id(kit):
     async def work(server: Server) -> None:
         server.log("bans fetched", count=3)
 
@@ -89,7 +89,7 @@ def test_its_log_lines_name_no_call(kit):
     assert kit.log == ["bans fetched {'count': 3}"]
 
 
-def test_two_do_not_wait_for_one_answer(kit):
+def test_two_tasks_cannot_await_same_pending(kit):
     shared = Pending()
     kit.world.worker.pendings.begin(shared, 2.0, kit.world.now)
 
@@ -102,7 +102,7 @@ def test_two_do_not_wait_for_one_answer(kit):
     assert "what nobody will ever finish" in kit.log[-1]
 
 
-def test_nobody_waits_for_what_was_never_asked(kit):
+def test_awaiting_unstarted_pending_is_an_error(kit):
     async def work(server: Server) -> object:
         return await Pending()
 
@@ -110,7 +110,7 @@ def test_nobody_waits_for_what_was_never_asked(kit):
     assert "what nobody will ever finish" in kit.log[-1]
 
 
-def test_work_that_is_for_another_node_holds_up_no_other(kit):
+def test_task_for_another_node_does_not_block_other_tasks(kit):
     @every(30 * 86_400, tag="vip")
     async def theirs(server: Server) -> None:
         server.count("theirs")
@@ -128,7 +128,7 @@ def test_work_that_is_for_another_node_holds_up_no_other(kit):
         kit.advance(passed)
 
 
-def test_its_mistakes_are_in_the_log(kit):
+def test_task_errors_are_logged(kit):
     async def unfinished(server: Server) -> None:
         server.sleep(1)
 

@@ -1,4 +1,4 @@
-"""An overloaded core: who gets 503, who gets nothing, and who never notices."""
+"""Tests for overload control: which requests get 503, are dropped, or are unaffected."""
 
 from __future__ import annotations
 
@@ -42,14 +42,15 @@ def bob() -> Telephone:
 
 
 def press(world: World, refreshes: bool = True) -> None:
-    """Put a world under so much pressure that all new work has to go, or all but refreshes."""
+    """Overload a node so that it sheds all new requests, and refreshes too if `refreshes`."""
     shedder = world.worker.shedder
     shedder.use_rules(OverloadRules(target=0.0))
-    shedder.pressure = (1.0 if refreshes else 0.5) / 0.93  # it eases off, as no queue is left
+    # allows for the decay with an empty queue
+    shedder.pressure = (1.0 if refreshes else 0.5) / 0.93
     for _ in range(100):
         for kind in KINDS:
             shedder.verdict(kind, 0xFFFFFFFF)
-        for _ in range(11):  # as much work as all others are together
+        for _ in range(11):  # as much load as all other kinds together
             shedder.verdict(REFRESH, 0xFFFFFFFF)
     shedder.turned_away = 0
     shedder.observe(0.0, 0.0, world.now)
@@ -65,7 +66,7 @@ def lines(world: World, phone: Telephone, data: bytes) -> list[str]:
     return [one.line for one in world.deliver(data, phone.at)]
 
 
-def test_new_work_is_refused_with_a_time_to_come_back(world, alice):
+def test_new_request_gets_503_with_random_retry_after(world, alice):
     press(world)
     seen = set()
     for _ in range(20):
@@ -80,7 +81,7 @@ def test_new_work_is_refused_with_a_time_to_come_back(world, alice):
     assert world.left() == (0, 0, 0)
 
 
-def test_at_little_pressure_some_are_refused(world, alice):
+def test_light_overload_sheds_only_some_requests(world, alice):
     shedder = world.worker.shedder
     shedder.use_rules(OverloadRules(target=0.0))
     shedder.pressure = 0.5
@@ -91,7 +92,7 @@ def test_at_little_pressure_some_are_refused(world, alice):
     assert told == {"200 OK", "503 Service Unavailable"}
 
 
-def test_each_kind_is_counted(world, alice):
+def test_shed_requests_are_counted_per_kind(world, alice):
     world.deliver(alice.register(), ALICE)
     press(world)
     bob = Telephone("bob", BOB)
@@ -108,12 +109,12 @@ def test_each_kind_is_counted(world, alice):
         assert world.count(f"sipherd:shed_{name}") == 1
 
 
-def test_a_call_that_has_begun_never_notices(world, alice, bob):
+def test_call_in_progress_is_unaffected_by_overload(world, alice, bob):
     world.deliver(bob.register(), BOB)
     invite = alice.request("INVITE", "sip:bob@example.com")
     trying, forwarded = world.deliver(invite, ALICE)
     press(world)
-    assert lines(world, alice, invite) == [trying.line]  # what is sent again is not new
+    assert lines(world, alice, invite) == [trying.line]  # a retransmission is not a new request
     bob.received.append(forwarded.message)
     [ringing] = world.deliver(bob.reply(180, "INVITE"), BOB)
     assert ringing.line.startswith("180")
@@ -126,14 +127,14 @@ def test_a_call_that_has_begun_never_notices(world, alice, bob):
     assert world.count("sipherd:shed_answered") == 0
 
 
-def test_a_cancel_is_served(world, alice, bob):
+def test_cancel_is_not_shed(world, alice, bob):
     world.deliver(bob.register(), BOB)
     world.deliver(alice.request("INVITE", "sip:bob@example.com"), ALICE)
     press(world)
     assert "200 OK" in lines(world, alice, alice.cancel())
 
 
-def test_registered_phones_outrank_strangers(world, alice, bob):
+def test_registration_refresh_has_priority_over_new_requests(world, alice, bob):
     world.deliver(alice.register(), ALICE)
     press(world, refreshes=False)
     assert lines(world, alice, alice.register()) == ["200 OK"]
@@ -142,7 +143,7 @@ def test_registered_phones_outrank_strangers(world, alice, bob):
     assert lines(world, bob, bob.request("INVITE", "sip:alice@example.com"))[0].startswith("503")
 
 
-def test_what_is_late_is_dropped(world, alice):
+def test_request_queued_too_long_is_dropped(world, alice):
     shedder = world.worker.shedder
     shedder.active = True
     shedder.late_before_ns = shedder.aged_before_ns = 5_000
@@ -150,11 +151,11 @@ def test_what_is_late_is_dropped(world, alice):
     world.core.receive_batch([(0, ALICE.sockaddr, 4_999, data), (0, ALICE.sockaddr, 5_000, data)])
     assert [one.line for one in world.collect()] == ["200 OK"]
     assert world.count("sipherd:shed_late") == 1
-    world.core.receive_batch([(0, ALICE.sockaddr, 0, data)])  # nobody knows when it came
+    world.core.receive_batch([(0, ALICE.sockaddr, 0, data)])  # no arrival timestamp
     assert len(world.collect()) == 1
 
 
-def test_all_is_well_again_afterwards(world, alice):
+def test_requests_are_accepted_again_after_overload(world, alice):
     press(world)
     assert lines(world, alice, alice.register()) == ["503 Service Unavailable"]
     relieve(world)
@@ -177,15 +178,15 @@ def test_all_is_well_again_afterwards(world, alice):
         ("REGISTER", REGISTER),
     ],
 )
-def test_kinds(world, alice, method, kind):
+def test_request_classification(world, alice, method, kind):
     new = parse(alice.request(method, "sip:example.com"))
     assert kind_of(world.worker, new, ALICE) == kind
     within = parse(alice.request(method, "sip:example.com", to="<sip:b@example.com>;tag=x"))
-    expected = REGISTER if method == "REGISTER" else ESTABLISHED  # which is in no dialog
+    expected = REGISTER if method == "REGISTER" else ESTABLISHED  # a REGISTER is never in a dialog
     assert kind_of(world.worker, within, ALICE) == expected
 
 
-def test_a_phone_that_was_challenged_outranks_one_that_was_not(tmp_path):
+def test_register_with_valid_nonce_has_refresh_priority(tmp_path):
     here = GuardedWorld(tmp_path)
     phone = Phone(here, b"alice", b"wonderland")
     given = phone.asked()[0]
@@ -202,8 +203,8 @@ def test_a_phone_that_was_challenged_outranks_one_that_was_not(tmp_path):
     assert kind(answering) == REGISTER, "its nonce is too old"
 
 
-def test_chance_falls_otherwise_with_another_salt(world, alice):
-    """Or whoever knows the code could write requests that are always let in."""
+def test_shedding_decision_depends_on_salt(world, alice):
+    """Otherwise an attacker who knows the code could craft requests that are never shed."""
     press(world)
     asked, told = [alice.request("OPTIONS", "sip:example.com") for _ in range(8)], []
     for salt in (1, 2):
@@ -212,7 +213,7 @@ def test_chance_falls_otherwise_with_another_salt(world, alice):
     assert told[0] != told[1]
 
 
-def test_a_refusal_leaves_by_the_listener_that_was_asked(world, alice):
+def test_503_is_sent_from_receiving_listener(world, alice):
     press(world)
     (answer,) = world.deliver(alice.request("INVITE", "sip:bob@example.com"), ALICE, 1)
     assert (answer.message.status, answer.listener) == (503, 1)

@@ -1,4 +1,4 @@
-"""Names that travel with a call: the callee carries them, and cannot read them."""
+"""Tests for the encrypted token that carries a call's original From and To in the Route."""
 
 import pytest
 
@@ -11,7 +11,7 @@ SIGNER = Signer(b"sixteen bytes or more")
 NAMES = [b"<sip:+49301111@example.com>", b'"Anonymous" <sip:anonymous@anonymous.invalid>', b"", b""]
 
 
-def test_only_who_has_the_secret_reads_them():
+def test_names_token_is_readable_only_with_secret():
     token = names_token(SIGNER, b"call", NAMES)
     assert parse_uri(b"sip:192.0.2.100;lr" + token).param(b"names")
     assert b"49301111" not in token
@@ -19,13 +19,13 @@ def test_only_who_has_the_secret_reads_them():
     assert names_in(Signer(b"another one of sixteen"), b"call", token) == []
 
 
-def test_another_node_reads_any_bytes_and_for_their_call_alone():
+def test_another_node_decrypts_any_bytes_for_same_call_only():
     texts, node = [b"\xff\x80 <sip:a@b>"], Signer(b"sixteen bytes or more")
     token = sealed(SIGNER, b"call", texts, True)
     assert [opened(node, bound, token, True) for bound in (b"call", b"")] == [texts, []]
 
 
-def test_what_is_kept_of_them_has_a_bound():
+def test_token_cache_is_limited():
     signer = Signer(b"sixteen bytes or more")
     signer.opened.update(dict.fromkeys(range(16_383)))
     for call_id, size in ((b"one", 16_384), (b"another", 1)):
@@ -33,7 +33,7 @@ def test_what_is_kept_of_them_has_a_bound():
         assert len(signer.opened) == size
 
 
-def test_what_is_not_ours_says_nothing():
+def test_foreign_or_corrupt_token_yields_nothing():
     token = names_token(SIGNER, b"call", NAMES)
     assert names_in(SIGNER, b"another", token) == []
     for other in (token[:-4] + b"AAAA", b"", b";names=", b";names=A", b";names=%%%%", token[:20]):
@@ -52,5 +52,5 @@ def test_what_is_not_ours_says_nothing():
         (b"*", b"<sip:pbx.example>"),
     ],
 )
-def test_a_contact_at_another_place(contact, there):
+def test_contact_host_is_replaced(contact, there):
     assert contact_by(contact, b"pbx.example") == there

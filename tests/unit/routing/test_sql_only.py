@@ -1,4 +1,4 @@
-"""sql-only: what a worker asks the storage process, and what callers hear meanwhile."""
+"""Tests for sql-only mode: a worker's queries to the storage process, and its SIP responses."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ CUT_SHORT = StorageResult(Status.FAILED, [[b"200", b"OK", b""]])
 
 
 class Node(World):
-    """A node without registrations of its own."""
+    """A node in sql-only mode, which keeps no registrations locally."""
 
     def __init__(self, folder: Path, policy: Policy | None = None, capacity: int = 100) -> None:
         listeners = ("192.0.2.100:5060", "192.0.2.100:5070")
@@ -38,12 +38,12 @@ class Node(World):
         self.asked.append((kind, fields, pending))
 
     def answer(self, result: object) -> list[Sent]:
-        """What the last question comes to."""
+        """Complete the last storage query with `result` and return the messages sent."""
         self.asked[-1][2].finish(result)
         return self.collect()
 
     def call(self, uri: str, method: str = "INVITE") -> list[str]:
-        """What goes out at once when alice calls."""
+        """Send a request from alice and return the messages sent immediately."""
         return [str(each) for each in self.deliver(self.alice.request(method, uri), ALICE)]
 
 
@@ -53,7 +53,7 @@ def node(tmp_path: Path) -> Node:
 
 
 @pytest.mark.parametrize("source", [ALICE, address("[2001:db8::1]:5060")], ids=["IPv4", "IPv6"])
-def test_a_phone_is_registered_by_the_database(node, source):
+def test_register_is_handled_by_storage_process(node, source):
     register = node.alice.register().replace(b"REGISTER sip:", b"REGISTER sip:alice@")
     assert node.deliver(register, source, 1) == node.deliver(register, source, 1) == []
     ((kind, fields, _),) = node.asked
@@ -65,7 +65,7 @@ def test_a_phone_is_registered_by_the_database(node, source):
 
 
 @pytest.mark.parametrize("result", [AWAY, LATE, StorageResult(Status.ANSWERED, []), CUT_SHORT])
-def test_without_the_database_nobody_is_registered(node, result):
+def test_register_gets_503_without_database(node, result):
     node.deliver(node.alice.register(), ALICE)
     (answer,) = node.answer(result)
     assert (answer.message.status, answer.header("Retry-After")) == (503, "7")
@@ -73,7 +73,7 @@ def test_without_the_database_nobody_is_registered(node, result):
     assert node.count("storage:parked_late") == 1
 
 
-def test_a_full_worker_asks_nothing(tmp_path):
+def test_full_worker_sends_no_storage_query(tmp_path):
     seen = []
 
     async def policy(request: Request) -> None:
@@ -86,7 +86,7 @@ def test_a_full_worker_asks_nothing(tmp_path):
     assert (node.asked, seen) == ([], ["REGISTER"])
 
 
-def test_who_is_called_is_looked_up_each_time(node):
+def test_callee_is_looked_up_for_every_call(node):
     assert node.call("sip:%62ob@192.0.2.100") == ["192.0.2.1:5060 100 Trying"]
     kind, fields, _ = node.asked[-1]
     assert (kind, fields) == (Kind.LOOKUP, [b"bob@example.com"])
@@ -103,7 +103,7 @@ def test_who_is_called_is_looked_up_each_time(node):
     assert (answer.message.status, node.location.count) == (404, 0)
 
 
-def test_a_call_that_is_cancelled_meanwhile_rings_nowhere(node):
+def test_call_cancelled_during_lookup_is_not_forwarded(node):
     invite = node.alice.request("INVITE", "sip:bob@example.com")
     node.deliver(invite, ALICE)
     sent = node.deliver(invite.replace(b"INVITE", b"CANCEL"), ALICE)
@@ -114,20 +114,20 @@ def test_a_call_that_is_cancelled_meanwhile_rings_nowhere(node):
     assert node.log.events == []
 
 
-def test_a_policy_that_forgets_to_answer_is_found_out_here_too(tmp_path):
+def test_policy_without_response_yields_500_after_lookup(tmp_path):
     node = Node(tmp_path, mute)
     node.call("sip:bob@example.com")
     (answer,) = node.answer(StorageResult(Status.ANSWERED, []))
     assert answer.message.status == 500
 
 
-def test_nobody_is_looked_up_within_a_call(node):
+def test_in_dialog_request_causes_no_lookup(node):
     node.deliver(node.alice.request("BYE", "sip:bob@example.com", to="<sip:bob@x>;tag=1"), ALICE)
     assert node.asked == []
 
 
-def test_what_was_looked_up_is_forgotten_five_seconds_after_the_last_time(node):
-    """The policy of the second caller may wait for something before it looks."""
+def test_lookup_result_expires_five_seconds_after_last_use(node):
+    """A later caller's policy may await something before it reads the result."""
     binding = Binding(b"sip:bob@192.0.2.2:5060")
     binding.expires = node.worker.wall + 3_600
     for user in ("bob", "carol", "dave", "bob"):
@@ -140,14 +140,14 @@ def test_what_was_looked_up_is_forgotten_five_seconds_after_the_last_time(node):
         assert known == users.split()
 
 
-def test_a_record_without_room_is_counted_and_no_error(node):
+def test_full_location_table_is_counted_but_not_an_error(node):
     record = encode([Binding(b"sip:bob@192.0.2.2:5060")])
     for number in range(node.location.capacity + 1):
         node.worker.features[SqlOnlyClient].keep(b"%d" % number, record)
     assert node.worker.registrar.faults.full == 1
 
 
-def test_a_policy_is_asked_about_a_uri_that_nobody_can_read(tmp_path):
+def test_malformed_request_uri_still_reaches_policy(tmp_path):
     async def policy(request: Request) -> None:
         request.reply(404)
 
@@ -156,7 +156,7 @@ def test_a_policy_is_asked_about_a_uri_that_nobody_can_read(tmp_path):
 
 
 @pytest.mark.parametrize("result", [AWAY, LATE])
-def test_without_the_database_nobody_can_be_called(node, result):
+def test_call_gets_503_without_database(node, result):
     node.call("sip:bob@example.com")
     (answer,) = node.answer(result)
     assert (answer.message.status, answer.header("Retry-After")) == (503, "7")
@@ -170,6 +170,6 @@ def test_without_the_database_nobody_can_be_called(node, result):
         ("MESSAGE", "sip:bob@eve@example.com", "192.0.2.1:5060 400 A URI with two @"),
     ],
 )
-def test_nothing_is_asked_for_what_is_for_none_of_our_users(node, method, uri, sent):
+def test_request_not_for_local_user_causes_no_lookup(node, method, uri, sent):
     assert node.call(uri, method) == [sent]
     assert node.asked == []

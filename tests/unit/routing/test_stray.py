@@ -1,4 +1,4 @@
-"""What belongs to no transaction goes where it would have gone with one (RFC 3261 §16.11)."""
+"""Tests for stateless forwarding of messages without a transaction (RFC 3261 §16.11)."""
 
 from __future__ import annotations
 
@@ -24,13 +24,13 @@ WANDERED = [f"192.0.2.100;branch=z9hG4bK{number}" for number in range(SPIRALS + 
 
 
 def kit_of(folder: Path, profiles: list[str] | None = None) -> PolicyKit:
-    """Bob is on the side of the second listener."""
+    """Return a record-routing `PolicyKit` that reaches Bob through its second listener."""
     policy = "request.record_route()\nrequest.relay()"
     return with_policy(folder, policy, listeners=OURS, profiles=profiles)
 
 
 @pytest.mark.parametrize("dies", [False, True])
-def test_a_caller_learns_where_a_callee_behind_a_nat_and_another_listener_is(tmp_path, dies):
+def test_in_dialog_requests_reach_nated_callee_on_second_listener(tmp_path, dies):
     kit = kit_of(tmp_path)
     invite = kit.request("INVITE", BOB)[-1]
     if dies:
@@ -44,12 +44,12 @@ def test_a_caller_learns_where_a_callee_behind_a_nat_and_another_listener_is(tmp
     ("method", "status", "profiles", "is_changed"),
     [
         ("UPDATE", 200, None, True),
-        ("UPDATE", 200, [], False),  # the record of the call knows it
+        ("UPDATE", 200, [], False),  # the dialog record stores the address
         ("UPDATE", 302, None, False),
         ("OPTIONS", 200, None, False),
     ],
 )
-def test_a_contact_within_a_call_is_changed_where_it_is_the_new_target(
+def test_stateless_response_contact_is_fixed_only_on_target_refresh(
     tmp_path, method, status, profiles, is_changed
 ):
     kit = kit_of(tmp_path, profiles)
@@ -62,7 +62,7 @@ def test_a_contact_within_a_call_is_changed_where_it_is_the_new_target(
 
 
 @pytest.mark.parametrize("profiles", [None, []])
-def test_a_worker_that_lives_changes_it_for_calls_without_a_record_alone(tmp_path, profiles):
+def test_stateful_contact_fix_applies_only_to_untracked_calls(tmp_path, profiles):
     kit = kit_of(tmp_path, profiles)
     invite = kit.request("INVITE", BOB)[-1]
     (answer,) = kit.answer(invite, 200)
@@ -76,7 +76,7 @@ def test_a_worker_that_lives_changes_it_for_calls_without_a_record_alone(tmp_pat
     ("vias", "headers", "goes"),
     [([], "", True), (WANDERED, "", False), ([], "Max-Breadth: 0", False)],
 )
-def test_an_ack_to_a_known_address_has_its_bounds_as_well(tmp_path, vias, headers, goes):
+def test_ack_to_cached_address_obeys_spiral_and_breadth_limits(tmp_path, vias, headers, goes):
     here = world(tmp_path)
     cookie = here.worker.signer.route_cookie(b"c1", b"a").decode()
     route, via = f"Route: <sip:192.0.2.100:5060;lr;k={cookie}>", "192.0.2.1;branch=z9hG4bKb"
@@ -86,7 +86,7 @@ def test_an_ack_to_a_known_address_has_its_bounds_as_well(tmp_path, vias, header
 
 
 @pytest.mark.parametrize(("more", "ways"), [(["[2001:db8::100]:5060"], [1]), ([], [])])
-def test_an_ack_to_a_known_address_leaves_by_a_listener_of_its_family(tmp_path, more, ways):
+def test_ack_to_cached_address_uses_listener_of_its_family(tmp_path, more, ways):
     here = world(tmp_path, OURS[0], *more)
     cookie = here.worker.signer.route_cookie(b"c1", b"a").decode()
     route = f"Route: <sip:192.0.2.100:5060;lr;k={cookie}>"
@@ -95,7 +95,7 @@ def test_an_ack_to_a_known_address_leaves_by_a_listener_of_its_family(tmp_path, 
 
 
 @pytest.mark.parametrize("paths", [("", ""), ("<sip:192.0.2.70;lr>", "<sip:192.0.2.71;lr>")])
-def test_phones_with_the_same_contact_know_a_cancel_after_a_death_by_its_branch(tmp_path, paths):
+def test_cancel_after_crash_has_right_branch_for_identical_contacts(tmp_path, paths):
     here = world(tmp_path)
     for number, path in enumerate(paths):
         bob = Telephone("bob", address("192.0.2.70:5060" if path else f"203.0.113.{number}:4000"))
@@ -109,7 +109,7 @@ def test_phones_with_the_same_contact_know_a_cancel_after_a_death_by_its_branch(
     assert (len(before), before) == (2, after)
 
 
-def test_the_ack_of_an_answer_of_ours_within_a_call_ends_here(tmp_path):
+def test_ack_for_local_response_is_absorbed(tmp_path):
     here = world(tmp_path)
     cookie = here.worker.signer.route_cookie(b"c1", b"a").decode()
     route = f"Route: <sip:192.0.2.100:5060;lr;k={cookie}>"
@@ -118,7 +118,7 @@ def test_the_ack_of_an_answer_of_ours_within_a_call_ends_here(tmp_path):
     assert [len(each) for each in sent] == [1, 0]
 
 
-def test_an_ack_to_a_name_says_its_breadth(tmp_path):
+def test_ack_to_host_name_carries_max_breadth(tmp_path):
     here = world(tmp_path)
     here.names = {b"pc.example.org": (address("192.0.2.7:5060"),)}
     bob = Telephone("bob", address("192.0.2.7:5060"))
@@ -128,7 +128,7 @@ def test_an_ack_to_a_name_says_its_breadth(tmp_path):
     assert [each.header("Max-Breadth") for each in sent] == ["30", "30"]
 
 
-def test_each_phone_knows_a_cancel_after_a_death_while_there_is_breadth_for_it(tmp_path):
+def test_cancel_after_crash_reaches_all_branches_within_max_breadth(tmp_path):
     here = world(tmp_path)
     for host in (2, 3, 4):
         registered(here, f"sip:bob@192.0.2.{host}:5060")
@@ -140,7 +140,7 @@ def test_each_phone_knows_a_cancel_after_a_death_while_there_is_breadth_for_it(t
     assert (len(sent[0]), sent[0]) == (3, sent[1])
 
 
-def test_an_answer_after_a_death_goes_to_the_last_proxy_and_into_the_record(tmp_path):
+def test_response_after_crash_goes_to_previous_hop_and_updates_dialog(tmp_path):
     kit = kit_of(tmp_path, [])
     vias = "192.0.2.1;branch=z9hG4bKa", "192.0.2.9;branch=z9hG4bKb"
     invite = kit.receive(request("INVITE", BOB, "Contact: <sip:a@192.0.2.9>", vias).data)[-1]
@@ -151,7 +151,7 @@ def test_an_answer_after_a_death_goes_to_the_last_proxy_and_into_the_record(tmp_
     assert (record.callees[0].socket, record.answered_ms) == (OURS[1].encode(), WALL_MS + 250)
 
 
-def test_a_cancel_goes_to_no_phone_that_takes_no_calls(tmp_path):
+def test_stateless_cancel_skips_phone_that_does_not_allow_invite(tmp_path):
     here, bob = world(tmp_path, *OURS), Telephone("bob", address("192.0.2.2:5060"))
     here.deliver(bob.register(headers="Allow: MESSAGE"), bob.at)
     cancel = request("CANCEL", uri="sip:bob@example.com").data
@@ -160,7 +160,7 @@ def test_a_cancel_goes_to_no_phone_that_takes_no_calls(tmp_path):
 
 
 @pytest.mark.parametrize("host", [b"192.0.2.7", b"192.0.2.8"])
-def test_each_phone_of_a_user_may_hang_up_a_call_to_the_world(tmp_path, host):
+def test_any_registered_phone_of_user_may_cancel_external_call(tmp_path, host):
     here = world(tmp_path)
     for at in ("192.0.2.7:5060", "192.0.2.8:5060"):
         here.deliver(
@@ -172,8 +172,8 @@ def test_each_phone_of_a_user_may_hang_up_a_call_to_the_world(tmp_path, host):
 
 
 @pytest.mark.parametrize("status", [180, 200])
-def test_who_takes_a_transferred_call_late_and_after_a_death_is_hung_up_on(tmp_path, status):
-    """RFC 3261 §13.2.2.4: the server is its caller. It hears the answer by its own address."""
+def test_late_2xx_from_transfer_target_after_crash_gets_ack_and_bye(tmp_path, status):
+    """The server is the UAC (RFC 3261 §13.2.2.4) and gets the 2xx through its own address."""
     flow = Flow(tmp_path)
     flow.run(["world dialogs=100", "phone alice 192.0.2.1:5060", "registered bob 192.0.2.2:5060"])
     flow.run(["registered carol 192.0.2.3:5060", "registered late 192.0.2.4:5060 user=carol"])
@@ -193,17 +193,18 @@ def test_who_takes_a_transferred_call_late_and_after_a_death_is_hung_up_on(tmp_p
 HIDING = "request.hide(True)\nrequest.relay()"
 
 
-def test_a_call_that_was_hidden_is_cancelled_as_that_by_a_worker_that_hides_nothing(tmp_path):
+def test_cancel_keeps_hidden_call_id_after_policy_stops_hiding(tmp_path):
     kit = with_policy(tmp_path, HIDING, profiles=[])
     kit.register("sip:alice@example.com", "sip:alice@192.0.2.1:5060")
     invite = kit.request("INVITE", BOB)[-1]
     kit.answer(invite, 180)
     kit.world.start_worker()
-    kit.world.worker.features[TopologyHiding].used_by_policy = False  # its policy is another
+    # the new worker has a different policy
+    kit.world.worker.features[TopologyHiding].used_by_policy = False
     assert [each.header("Call-ID") for each in kit.hang_up()] == [invite.header("Call-ID")]
 
 
-def test_a_change_within_a_hidden_call_is_cancelled_after_a_death(tmp_path):
+def test_reinvite_in_topology_hidden_call_is_cancelled_after_crash(tmp_path):
     kit = with_policy(tmp_path, HIDING)
     invite = kit.request("INVITE", BOB)[-1]
     kit.follow_up(kit.answer(invite, 200)[-1], "ACK")
@@ -213,7 +214,7 @@ def test_a_change_within_a_hidden_call_is_cancelled_after_a_death(tmp_path):
     assert (cancel.to, cancel.message.branch) == (again.to, again.message.branch)
 
 
-def test_a_contact_that_we_have_shown_leads_to_its_phone_outside_the_call_as_well(tmp_path):
+def test_rewritten_contact_reaches_phone_outside_dialog(tmp_path):
     kit = with_policy(tmp_path, HIDING)
     (answer,) = kit.answer(kit.request("INVITE", BOB)[-1], 200)
     (sent,) = kit.request("OPTIONS", str(answer.header("Contact")).strip("<>"))
@@ -223,8 +224,8 @@ def test_a_contact_that_we_have_shown_leads_to_its_phone_outside_the_call_as_wel
 @pytest.mark.parametrize("first", ["record_route()", "hide(True)"])
 @pytest.mark.parametrize(("method", "seconds"), [("INVITE", 33), ("MESSAGE", 5)])
 @pytest.mark.parametrize("status", [300, 503])
-def test_who_refuses_after_he_was_given_up_ends_nothing(tmp_path, first, method, seconds, status):
-    """The next address has the request by then, and its answer is the only one."""
+def test_late_failure_from_abandoned_address_is_dropped(tmp_path, first, method, seconds, status):
+    """The request has failed over to the next address, whose response is the only one forwarded."""
     names = {"gw.example.net": ["192.0.2.50:5060", "192.0.2.51:5060"]}
     kit = with_policy(tmp_path, f"request.{first}\nrequest.relay()", names=names, profiles=[])
     slow, second = kit.request(method, "sip:1@gw.example.net")[-1], kit.advance(4.1)[-1]
@@ -235,7 +236,7 @@ def test_who_refuses_after_he_was_given_up_ends_nothing(tmp_path, first, method,
     assert (kit.count("core:drop_replies"), kit.world.dialog_table.gauges()[1]) == (2, seconds > 5)
 
 
-def test_a_hidden_call_stays_with_the_listeners_of_its_sides(tmp_path):
+def test_topology_hidden_call_keeps_listener_of_each_party(tmp_path):
     kit = with_policy(tmp_path, HIDING, listeners=OURS)
     invite = kit.request("INVITE", "sip:bob@192.0.2.2", source="198.51.100.2:5060", listener=1)[-1]
     (answer,) = kit.answer(invite, 200)
@@ -244,8 +245,8 @@ def test_a_hidden_call_stays_with_the_listeners_of_its_sides(tmp_path):
     assert shown == (None, 0, 1)
 
 
-def test_a_name_in_the_route_of_a_call_is_resolved_once(tmp_path):
-    """Nobody asks first whether it is one of ours."""
+def test_host_name_in_dialog_route_is_resolved_once(tmp_path):
+    """No extra lookup checks whether the name is local."""
     here, asked = world(tmp_path), []
     here.worker.resolve = lambda *question: asked.append(question[0])
     cookie = here.worker.signer.route_cookie(b"c1", b"a").decode()
@@ -255,7 +256,7 @@ def test_a_name_in_the_route_of_a_call_is_resolved_once(tmp_path):
     assert asked == [b"edge.example.org"]
 
 
-def test_an_ack_that_goes_nowhere_confirms_no_call(tmp_path):
+def test_unforwarded_ack_does_not_confirm_dialog(tmp_path):
     flow = Flow(tmp_path)
     flow.run(["world dialogs=99", "phone alice 192.0.2.1:5060", "registered bob 192.0.2.2:5060"])
     flow.run(["invite alice bob", "reply bob 200"])

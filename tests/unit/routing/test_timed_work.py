@@ -1,4 +1,4 @@
-"""Work by the clock: as often as it says, never twice at a time."""
+"""Tests for periodic policy tasks (`@every`): run at their interval and never concurrently."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def kit(tmp_path):
     return PolicyKit(tmp_path / "policy.py")
 
 
-def test_it_runs_by_the_clock(kit):
+def test_task_runs_at_its_interval(kit):
     kit.web.answers["http://192.0.2.80/bans"] = (200, b'["192.0.2.9"]')
     assert kit.banned == {}
     kit.advance(1)
@@ -51,7 +51,7 @@ def test_it_runs_by_the_clock(kit):
     assert begun.get("runs") == 2
 
 
-def test_only_the_node_that_has_the_tag_runs_it(kit, tmp_path):
+def test_only_node_active_for_tag_runs_task(kit, tmp_path):
     tags = set()
     worker, runs = kit.world.worker, TimedRuns(NamedWords.create(None, 4), 1)
     works = TimedWork(worker, runs, lambda row: True, tags.__contains__)
@@ -64,7 +64,7 @@ def test_only_the_node_that_has_the_tag_runs_it(kit, tmp_path):
     assert (begun.get("runs"), begun.get("slow")) == (1, 1)
 
 
-def test_what_a_dead_worker_has_begun_runs_again_until_the_policy_has_none(kit, tmp_path):
+def test_task_of_crashed_worker_is_rerun_until_removed_from_policy(kit, tmp_path):
     worker, words, there = kit.world.worker, NamedWords.create(None, 4), {1, 2}
     both = [TimedWork(worker, TimedRuns(words, row), there.__contains__, bool) for row in (1, 2)]
     for works in both:
@@ -80,7 +80,7 @@ def test_what_a_dead_worker_has_begun_runs_again_until_the_policy_has_none(kit, 
     assert kit.count("sipherd:timed_runs") == 3
 
 
-def test_it_never_runs_twice_at_a_time(kit):
+def test_task_never_runs_concurrently(kit):
     kit.advance(80)
     assert (
         kit.world.worker.features[Toolbox].tables["begun"].get("slow") == 4
@@ -99,7 +99,7 @@ def test_it_never_runs_twice_at_a_time(kit):
         ("\n".join(f"@every(5)\nasync def x{n}(s): pass" for n in range(33)), "more than 32"),
     ],
 )
-def test_what_cannot_run(tmp_path, text, told):
+def test_invalid_task_definition_is_rejected(tmp_path, text, told):
     file = tmp_path / "policy.py"
     file.write_text(
         f"from proxy.routing.server import every\n{text}\nasync def on_request(request): pass\n"
@@ -108,7 +108,7 @@ def test_what_cannot_run(tmp_path, text, told):
         load_policy(file)
 
 
-def test_a_run_ends_with_its_process():
+def test_running_task_is_released_when_its_process_exits():
     words, there = NamedWords.create(None, 4), {1, 2}
     runs = {row: TimedRuns(words, row) for row in there}
 
@@ -119,7 +119,7 @@ def test_a_run_ends_with_its_process():
     assert begins(2, 5_000, b"y")
     there.remove(1)
     assert [begins(2, 5_999), begins(2, 7_000), begins(2, 9_000)] == [False, True, False]
-    runs[2] = TimedRuns(words, 2)  # its successor
+    runs[2] = TimedRuns(words, 2)  # the replacement process
     assert begins(2, 9_000)
     runs[1].end(b"x")
     assert not begins(1, 11_000)
@@ -129,7 +129,7 @@ def test_a_run_ends_with_its_process():
     assert begins(1, 36_999, b"7"), "the oldest has made room, not the last"
 
 
-def test_a_death_at_any_store_is_a_run_or_none():
+def test_crash_at_any_memory_write_starts_run_atomically():
     store, survived = 0, False
     while not survived:
         store += 1

@@ -1,4 +1,4 @@
-"""Calls with a record: which requests make one, and what the server does in them by itself."""
+"""Tests for dialog tracking: which requests create a dialog, and locally generated requests."""
 
 from __future__ import annotations
 
@@ -35,18 +35,22 @@ def records(table) -> list[DialogRecord]:  # type: ignore[no-untyped-def]
     [
         ("request.record_route()", "INVITE", 1),
         ("request.record_route()", "SUBSCRIBE", 0),
-        ("pass", "INVITE", 0),  # its BYE does not come by us
+        ("pass", "INVITE", 0),  # without Record-Route the BYE bypasses the proxy
     ],
 )
-def test_what_is_a_call(tmp_path: Path, work: str, method: str, tracked: int) -> None:
+def test_which_requests_create_a_dialog(
+    tmp_path: Path, work: str, method: str, tracked: int
+) -> None:
     kit = with_policy(tmp_path, f"{work}\nrequest.relay()", profiles=[])
     kit.request(method, "sip:bob@192.0.2.2")
     assert len(records(kit.world.dialog_table)) == tracked
 
 
 @pytest.mark.parametrize(("method", "tag"), [("MESSAGE", ""), ("INVITE", "west")])
-def test_what_needs_no_record_gets_none(tmp_path: Path, method: str, tag: str) -> None:
-    """A MESSAGE sets up no call, and a call has no tag that no node has."""
+def test_invalid_create_dialog_yields_500_and_no_record(
+    tmp_path: Path, method: str, tag: str
+) -> None:
+    """A MESSAGE creates no dialog, and a sharing tag must be configured."""
 
     async def policy(request: Request) -> None:
         request.create_dialog(tag=tag)
@@ -73,11 +77,11 @@ def test_what_needs_no_record_gets_none(tmp_path: Path, method: str, tag: str) -
         ],
     ],
 )
-def test_a_policy_says_how_long_a_call_may_last(tmp_path: Path, steps: list[str]) -> None:
-    """And who is pinged, and which node acts; also once the call has a record."""
+def test_policy_sets_dialog_lifetime(tmp_path: Path, steps: list[str]) -> None:
+    """It also sets the ping flags and the sharing tag, even if the dialog already exists."""
     policy = "\n".join(f"request.{step}" for step in (*steps, "relay()"))
     kit = with_policy(tmp_path, policy, profiles=["caller"])
-    kit.world.worker.features[CallTracker].stores_sdp = True  # then more is kept of a call
+    kit.world.worker.features[CallTracker].stores_sdp = True  # the record then stores more fields
     invite = kit.request("INVITE", "sip:bob@192.0.2.2")[-1]
     assert invite.header("Record-Route"), "or its BYE would not come by us"
     kit.answer(invite, 200)
@@ -87,7 +91,7 @@ def test_a_policy_says_how_long_a_call_may_last(tmp_path: Path, steps: list[str]
     assert not record.callees[0].flags & LEG_ELSEWHERE, "it went where it came for"
 
 
-def test_a_call_may_have_a_record_from_its_second_try_on(tmp_path: Path) -> None:
+def test_dialog_may_be_created_on_second_relay(tmp_path: Path) -> None:
     policy = "await request.relay()\nrequest.create_dialog()\nrequest.relay()"
     kit = with_policy(tmp_path, policy, profiles=[])
     second = kit.answer(kit.request("INVITE", "sip:bob@192.0.2.2")[-1], 486)[-1]
@@ -96,7 +100,7 @@ def test_a_call_may_have_a_record_from_its_second_try_on(tmp_path: Path) -> None
     assert [leg.tag for leg in record.callees] == [b"callee-5060"]
 
 
-def test_a_call_that_tries_on_has_not_lost_its_worker(tmp_path: Path) -> None:
+def test_second_relay_extends_setup_timeout(tmp_path: Path) -> None:
     policy = "request.record_route()\nawait request.relay()\nrequest.relay()"
     kit = with_policy(tmp_path, policy, profiles=[])
     first = kit.request("INVITE", "sip:bob@192.0.2.2")[-1]
@@ -107,8 +111,8 @@ def test_a_call_that_tries_on_has_not_lost_its_worker(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("has_ended", [False, True])
-def test_a_call_that_another_server_sends_back_is_one_call(tmp_path: Path, has_ended: bool) -> None:
-    """Unless the first one has ended by then."""
+def test_spiralled_call_has_one_dialog(tmp_path: Path, has_ended: bool) -> None:
+    """A second dialog is created only if the first has already ended."""
     kit = with_policy(tmp_path, "request.record_route()\nrequest.relay()", profiles=[])
     sent = kit.request("INVITE", "sip:bob@192.0.2.2")[-1]
     (first,) = records(kit.world.dialog_table)
@@ -124,10 +128,10 @@ def test_a_call_that_another_server_sends_back_is_one_call(tmp_path: Path, has_e
     ("late", "method", "passes"),
     [("refuse", "INFO", False), ("refuse", "NOTIFY", True), ("relay", "INFO", True)],
 )
-def test_what_comes_after_the_end_may_pass(
+def test_late_requests_setting_controls_requests_after_bye(
     tmp_path: Path, late: str, method: str, passes: bool
 ) -> None:
-    """And what REFER has begun does (RFC 5057 §4)."""
+    """A NOTIFY for a REFER subscription always passes (RFC 5057 §4)."""
     settings = DialogSettings.model_validate(
         {"enabled": True, "capacity": 16, "late_requests": late}
     )
@@ -141,7 +145,9 @@ def test_what_comes_after_the_end_may_pass(
 
 
 @pytest.mark.parametrize(("end", "code"), [("reply(300)", 300), ("reply(486)", 486), ("drop()", 0)])
-def test_what_a_policy_has_ended_counts_no_more(tmp_path: Path, end: str, code: int) -> None:
+def test_dialog_rejected_or_dropped_by_policy_ends_as_failed(
+    tmp_path: Path, end: str, code: int
+) -> None:
     kit = with_policy(tmp_path, f"request.create_dialog()\nrequest.{end}", profiles=[])
     kit.request("INVITE", "sip:bob@example.com")
     (record,) = records(kit.world.dialog_table)
@@ -157,8 +163,8 @@ def test_what_a_policy_has_ended_counts_no_more(tmp_path: Path, end: str, code: 
         ("replace_header('Contact', '<sip:n@x>')", (b"", b"", b"sip:n@x")),
     ],
 )
-def test_whatever_a_policy_changes_is_known(tmp_path: Path, change: str, known: object) -> None:
-    """Requests of ours within the call have to say the same."""
+def test_policy_changes_are_stored_in_dialog(tmp_path: Path, change: str, known: object) -> None:
+    """Locally generated in-dialog requests must use the same values."""
     policy = f"request.create_dialog()\nrequest.{change}\nrequest.relay()"
     kit = with_policy(tmp_path, policy, profiles=[])
     kit.world.worker.dialogs.store.rules = DialogRules(automatic=False)
@@ -177,7 +183,7 @@ def flow(tmp_path: Path) -> Flow:
     return made
 
 
-def test_a_call_has_ended_when_somebody_hangs_up_not_when_that_is_answered(flow: Flow) -> None:
+def test_call_end_time_is_that_of_bye_not_its_response(flow: Flow) -> None:
     flow.run(["bye alice", "wait 2", "reply bob 200 BYE"])
     (record,) = records(flow.world.dialog_table)
     assert record.ended_ms == record.answered_ms > 0
@@ -185,8 +191,8 @@ def test_a_call_has_ended_when_somebody_hangs_up_not_when_that_is_answered(flow:
 
 @pytest.mark.parametrize("before", [[], ["forget"]])
 @pytest.mark.parametrize(("side", "other"), [("alice", "bob"), ("bob", "alice")])
-def test_who_answers_from_behind_a_nat_is_reached_there(tmp_path, side, other, before):
-    """While he rings, and when he has answered an offer; however public his address looks."""
+def test_party_responding_from_behind_nat_is_reached_at_source(tmp_path, side, other, before):
+    """This applies to a 180 and to the 200 for an UPDATE, even if the Contact looks public."""
     flow, inside = Flow(tmp_path), "contact=sip:in@198.51.100.9"
     via = 'via="SIP/2.0/UDP 198.51.100.9;branch=z9hG4bK1;rport"'
     flow.run(["world dialogs=99", "phone alice 192.0.2.1:5060", "phone bob 192.0.2.2:5060"])
@@ -201,13 +207,13 @@ def test_who_answers_from_behind_a_nat_is_reached_there(tmp_path, side, other, b
     assert (moved.contact, moved.reached) == (b"sip:new@198.51.100.9", flow.phones[side].at.reach)
 
 
-def test_who_answers_with_another_port_after_a_death_is_there(flow: Flow) -> None:
+def test_response_from_other_port_after_crash_keeps_contact_as_target(flow: Flow) -> None:
     flow.run(["dialog alice UPDATE", "forget"])
     flow.run(["reply bob 200 UPDATE contact=sip:new@192.0.2.2:5060 source=192.0.2.2:5070"])
     assert records(flow.world.dialog_table)[0].callees[0].reached == b""
 
 
-def test_a_redirection_after_a_death_neither_answers_a_call_nor_moves_a_side(flow: Flow) -> None:
+def test_redirect_after_crash_neither_answers_nor_refreshes_target(flow: Flow) -> None:
     away = "contact=sip:away@192.0.2.9"
     flow.run(["dialog alice UPDATE", "forget", f"reply bob 302 UPDATE {away}"])
     assert records(flow.world.dialog_table)[0].callees[0].contact == b"sip:bob@192.0.2.2:5060"
@@ -216,14 +222,14 @@ def test_a_redirection_after_a_death_neither_answers_a_call_nor_moves_a_side(flo
     assert (failed.end_words, failed.end_code, failed.answered_ms) == ("Failed", 300, 0)
 
 
-def test_a_call_has_no_route_to_judge_before_it_is_answered(tmp_path: Path) -> None:
+def test_unanswered_call_has_no_route_to_validate(tmp_path: Path) -> None:
     asked = "request.reply(400, f'{request.validate_dialog().name} {request.fix_route()}')"
     kit = with_policy(tmp_path, f"request.create_dialog()\n{asked}", profiles=[])
     assert kit.request("INVITE", "sip:bob@192.0.2.2")[-1].message.reason == b"NO_DIALOG False"
 
 
-def test_a_phone_that_declines_is_known_by_its_tag(tmp_path: Path) -> None:
-    """Its Contact need not be the one that it has registered."""
+def test_declining_phone_is_identified_by_its_tag(tmp_path: Path) -> None:
+    """Its Contact may differ from the registered one."""
     flow = Flow(tmp_path)
     flow.run(["world dialogs=99", "phone alice 192.0.2.1:5060", "registered bob 192.0.2.2:5060"])
     flow.run(["registered desk 192.0.2.3:5060 user=bob", "invite alice bob", "reply desk 180"])
@@ -232,7 +238,7 @@ def test_a_phone_that_declines_is_known_by_its_tag(tmp_path: Path) -> None:
     assert flow.run(["calls"])[0] == "alice-1 EARLY | desk EARLY | bob DELETED | other DELETED"
 
 
-def test_a_request_that_the_policy_refuses_while_it_rings_ends_no_call(tmp_path: Path) -> None:
+def test_rejected_request_in_early_dialog_does_not_end_call(tmp_path: Path) -> None:
     flow = Flow(tmp_path)
     flow.run(["world dialogs=99 policy=validating", "phone alice 192.0.2.1:5060"])
     flow.run(["registered bob 192.0.2.2:5060", "invite alice bob", "reply bob 183"])
@@ -241,19 +247,19 @@ def test_a_request_that_the_policy_refuses_while_it_rings_ends_no_call(tmp_path:
 
 
 @pytest.mark.parametrize(("side", "other"), [("alice", "bob"), ("bob", "alice")])
-def test_an_answer_after_pings_and_a_death_has_the_number_that_was_asked(flow, side, other):
+def test_response_after_pings_and_crash_has_original_cseq(flow, side, other):
     flow.run([f"dialog {side} INFO cseq=25", "wait 30", "sweep", f"dialog {side} INFO"])
     flow.run(["forget", f"reply {other} 200 INFO"])
     assert (flow.phones[other].last("INFO").cseq, flow.phones[side].received[-1].cseq) == (27, 26)
 
 
-def test_an_ack_after_pings_has_the_number_with_which_its_invite_went_on(flow: Flow) -> None:
+def test_ack_after_pings_has_shifted_cseq_of_its_invite(flow: Flow) -> None:
     flow.run(["wait 30", "sweep", "dialog alice INVITE", "reply bob 200", "ack alice"])
     bob = flow.phones["bob"]
     assert bob.last("ACK").cseq == bob.last("INVITE").cseq == flow.phones["alice"].cseq + 1
 
 
-def test_a_route_is_mended_with_all_its_proxies_and_is_valid_then(tmp_path: Path) -> None:
+def test_fix_route_restores_full_route_set(tmp_path: Path) -> None:
     policy = """
         if request.in_dialog:
             request.reply(400, f"{request.fix_route()} {request.validate_dialog().name}")
@@ -271,14 +277,14 @@ def test_a_route_is_mended_with_all_its_proxies_and_is_valid_then(tmp_path: Path
     ]
 
 
-def test_who_has_given_his_password_is_pinged_as_the_policy_says(tmp_path: Path) -> None:
+def test_authenticated_call_keeps_ping_flags_of_policy(tmp_path: Path) -> None:
     policy = "if await request.authorize():\n    request.create_dialog('Pp')\n    request.relay()"
     kit = with_policy(tmp_path, policy, profiles=[], users={"alice": "secret"})
     kit.request("INVITE", "sip:bob@192.0.2.2", password="secret")
     assert records(kit.world.dialog_table)[0].flags & OPTIONS_PING == OPTIONS_PING
 
 
-def test_a_reason_is_cut_also_after_a_death(tmp_path: Path) -> None:
+def test_reason_phrase_is_truncated_also_after_crash(tmp_path: Path) -> None:
     flow = Flow(tmp_path)
     flow.run(["world dialogs=99", "phone alice 192.0.2.1:5060", "registered bob 192.0.2.2:5060"])
     flow.run(["invite alice bob", "forget", "reply bob 100"])
@@ -287,7 +293,7 @@ def test_a_reason_is_cut_also_after_a_death(tmp_path: Path) -> None:
     assert records(flow.world.dialog_table)[0].phrase == b"x" * LONGEST
 
 
-def test_a_bye_that_finds_no_way_is_sent_again(flow: Flow) -> None:
+def test_undeliverable_bye_is_retried(flow: Flow) -> None:
     flow.run(["down 192.0.2.2:5060", "end alice-2"])
     assert [each.split()[:3] for each in flow.run(["sweep"])[1:]] == [["alice", "<-", "BYE"]]
     flow.run(["up 192.0.2.2:5060", "reply alice 200 BYE", "wait 3"])
@@ -295,7 +301,7 @@ def test_a_bye_that_finds_no_way_is_sent_again(flow: Flow) -> None:
 
 
 @pytest.mark.parametrize("order", [1, -1])
-def test_each_side_gets_its_bye_from_the_listener_that_it_knows(tmp_path: Path, order: int) -> None:
+def test_each_party_gets_bye_from_its_own_listener(tmp_path: Path, order: int) -> None:
     listeners = "192.0.2.100:5060", "192.0.2.100:5070"
     flow, (here, there) = Flow(tmp_path), listeners[::order]
     flow.run([f"world dialogs=99 listeners={','.join(listeners)}"])
@@ -310,10 +316,10 @@ def test_each_side_gets_its_bye_from_the_listener_that_it_knows(tmp_path: Path, 
 
 
 @pytest.mark.parametrize(("lines", "told"), [(b"X: 1\r\n", [b"1"]), (b"X: 1\r\n\r\nBYE", [])])
-def test_a_bye_has_what_an_operator_adds_if_it_is_header_lines(
+def test_bye_includes_operator_headers_only_if_well_formed(
     flow: Flow, lines: bytes, told: list[bytes]
 ) -> None:
-    """Another node may say anything."""
+    """The value may come from another node, so it is validated."""
     ((key, _),) = flow.world.dialog_table.scan(0, 9)[0]
     dialog = flow.world.worker.dialogs.open(key)
 
@@ -327,13 +333,13 @@ def test_a_bye_has_what_an_operator_adds_if_it_is_header_lines(
 
 
 def sent_by(flow: Flow, *steps: str) -> list[str]:
-    """Who gets which requests at the next sweep."""
+    """Run `steps` and a sweep; return which phones get which requests, sorted."""
     flow.run([*steps])
     return sorted(line.partition(" sip")[0] for line in flow.run(["sweep"])[1:])
 
 
 @pytest.mark.parametrize("side", ["alice", "bob"])
-def test_who_has_connected_again_gets_his_bye_by_the_new_connection(tmp_path, side):
+def test_reconnected_party_gets_bye_over_new_connection(tmp_path, side):
     flow = Flow(tmp_path)
     flow.run(["world dialogs=99 streams=tcp:192.0.2.100:5060"])
     for number, name in enumerate(("alice", "bob"), 1):
@@ -343,7 +349,7 @@ def test_who_has_connected_again_gets_his_bye_by_the_new_connection(tmp_path, si
     assert told == ["alice <- BYE", "bob <- BYE"]
 
 
-def test_of_two_who_have_answered_each_gets_a_bye_and_only_who_has_his_ack_a_ping(tmp_path):
+def test_both_answered_forks_get_bye_but_only_acked_ones_are_pinged(tmp_path):
     flow = Flow(tmp_path)
     flow.run(["world dialogs=99 policy=watched", "registered alice 192.0.2.1:5060"])
     flow.run(["registered bob 192.0.2.2:5060", "registered desk 192.0.2.3:5060 user=bob"])
@@ -358,7 +364,7 @@ def test_of_two_who_have_answered_each_gets_a_bye_and_only_who_has_his_ack_a_pin
     assert [leg.tag for leg in record.callees if leg.flags & BYE_TO_CALLEE] == [b"bob"]
 
 
-def test_each_side_of_each_dialog_may_get_a_request_of_the_same_number(flow: Flow) -> None:
+def test_requests_with_same_cseq_may_go_to_each_party_of_each_dialog(flow: Flow) -> None:
     (record,) = records(flow.world.dialog_table)
     for leg in (record.callees[0], replace(record.callees[0], tag=b"other")):
         for to_caller in (False, True):
@@ -367,7 +373,7 @@ def test_each_side_of_each_dialog_may_get_a_request_of_the_same_number(flow: Flo
     assert [one.to for one in flow.world.collect()] == sides * 2
 
 
-def test_the_ack_of_an_invite_of_our_own_does_not_repeat_its_offer(flow: Flow) -> None:
+def test_ack_for_local_invite_does_not_repeat_offer(flow: Flow) -> None:
     (record,), offer = records(flow.world.dialog_table), Content(b"X: 1\r\n", b"v=0\r\n")
     flow.world.joints.own.send(record, record.callees[0], False, "INVITE", 9, print, offer)
     flow.describe(flow.world.collect())
@@ -378,7 +384,7 @@ def test_the_ack_of_an_invite_of_our_own_does_not_repeat_its_offer(flow: Flow) -
 
 @pytest.mark.parametrize("was_away", [False, True])
 @pytest.mark.parametrize("is_asked", [False, True])
-def test_a_ping_ends_a_call_unless_its_tag_was_elsewhere_meanwhile(tmp_path, is_asked, was_away):
+def test_failed_ping_ends_call_unless_sharing_tag_moved_meanwhile(tmp_path, is_asked, was_away):
     async def policy(request: Request) -> None:
         if not request.in_dialog:
             request.create_dialog("p", tag="east")
@@ -402,7 +408,7 @@ def test_a_ping_ends_a_call_unless_its_tag_was_elsewhere_meanwhile(tmp_path, is_
 
 
 @pytest.mark.parametrize("code", [486, 487])
-def test_a_record_that_is_made_after_a_refusal_knows_how_it_ended(tmp_path, code):
+def test_dialog_created_after_failure_records_end_code(tmp_path, code):
     policy = "await request.relay()\nawait request.sleep(1)\nrequest.create_dialog()"
     kit = with_policy(tmp_path, policy, profiles=[])
     kit.answer(kit.request("INVITE", "sip:bob@192.0.2.2")[-1], 486)
@@ -413,8 +419,8 @@ def test_a_record_that_is_made_after_a_refusal_knows_how_it_ended(tmp_path, code
     assert (record.state, record.end_code) == (DialogState.DELETED, code)
 
 
-def test_each_2xx_to_an_invite_of_our_own_is_heard_and_a_refusal_once(flow: Flow) -> None:
-    """Whoever hears a 2xx may have to acknowledge it."""
+def test_local_invite_reports_every_2xx_but_failure_only_once(flow: Flow) -> None:
+    """The receiver of the callback may have to ACK each 2xx."""
     (record,), heard = records(flow.world.dialog_table), []
     for number, status in ((8, 200), (9, 488)):
         what = "INVITE", number, print, Content()
@@ -424,14 +430,14 @@ def test_each_2xx_to_an_invite_of_our_own_is_heard_and_a_refusal_once(flow: Flow
     assert [each.status for each in heard] == [200, 200, 488]
 
 
-def test_a_ping_in_the_place_of_a_reinvite_ends_a_call_as_that_would(flow: Flow) -> None:
-    """Nobody has described his media, so a re-INVITE would ask for an offer."""
+def test_options_sent_instead_of_reinvite_ping_has_same_end_reason(flow: Flow) -> None:
+    """Neither party has sent SDP, so a re-INVITE would request an offer."""
     assert sent_by(flow, "wait 300") == ["alice <- OPTIONS", "bob <- OPTIONS"]
     flow.run(["reply bob 481 OPTIONS"])
     assert records(flow.world.dialog_table)[0].end_reason == EndReason.REINVITE_PING_TIMEOUT
 
 
-def test_a_gateway_that_has_called_gets_its_login_with_the_next_of_its_numbers(tmp_path):
+def test_local_bye_to_calling_gateway_is_authenticated_with_next_cseq(tmp_path):
     trunk = {
         "t": {"members": {"north": {"uri": "sip:192.0.2.50", "username": "us", "password": "x"}}}
     }
@@ -445,7 +451,7 @@ def test_a_gateway_that_has_called_gets_its_login_with_the_next_of_its_numbers(t
 
 
 @pytest.mark.parametrize("status", [100, 180])
-def test_an_operator_who_ends_a_call_that_rings_ends_no_other(tmp_path: Path, status: int) -> None:
+def test_ending_a_ringing_call_cancels_only_that_call(tmp_path: Path, status: int) -> None:
     flow = Flow(tmp_path)
     flow.run(["world dialogs=99"])
     for number, name in enumerate(("alice", "bob", "carol", "dave"), 1):
@@ -454,8 +460,11 @@ def test_an_operator_who_ends_a_call_that_rings_ends_no_other(tmp_path: Path, st
     assert sent_by(flow, "end alice-2") == ["bob <- CANCEL"]
 
 
-def test_whether_a_call_is_still_up_is_asked_of_who_has_answered(tmp_path: Path) -> None:
-    """Only if he knows of none, of the caller. Without its ACK it ends, however it is pinged."""
+def test_liveness_check_pings_the_callee_that_answered(tmp_path: Path) -> None:
+    """The caller is pinged only if the callee does not know the dialog.
+
+    A call without an ACK ends regardless of the ping results.
+    """
     flow = Flow(tmp_path)
     flow.run(["world dialogs=99 policy=watched", "registered alice 192.0.2.1:5060"])
     flow.run(["registered bob 192.0.2.2:5060", "registered desk 192.0.2.3:5060 user=bob"])
@@ -470,7 +479,7 @@ def test_whether_a_call_is_still_up_is_asked_of_who_has_answered(tmp_path: Path)
     assert flow.run(["calls"])[0].startswith("alice-2 DELETED (Setup Timeout")
 
 
-def test_a_side_without_a_contact_is_owed_no_bye(tmp_path: Path) -> None:
+def test_party_without_stored_contact_gets_no_bye(tmp_path: Path) -> None:
     flow = Flow(tmp_path)
     flow.run(["world dialogs=99 policy=validating", "registered alice 192.0.2.1:5060"])
     flow.run(["registered bob 192.0.2.2:5060", "invite alice bob"])
@@ -484,10 +493,10 @@ def test_a_side_without_a_contact_is_owed_no_bye(tmp_path: Path) -> None:
     ("anycast", "is_heard", "rings_on"),
     [(False, False, False), (True, True, False), (True, False, True)],
 )
-def test_a_phone_that_is_silent_here_may_ring_for_another_node(
+def test_branch_without_local_response_may_ring_for_another_node(
     tmp_path, anycast, is_heard, rings_on
 ):
-    """Where nodes share an address. Bob's other phone rings in any case."""
+    """This applies to anycast nodes. Bob's other phone keeps ringing in every case."""
     flow = Flow(tmp_path)
     flow.run(["world dialogs=100", "phone alice 192.0.2.1:5060", "registered bob 192.0.2.2:5060"])
     flow.run(["registered other 192.0.2.3:5060 user=bob"])
@@ -501,8 +510,8 @@ def test_a_phone_that_is_silent_here_may_ring_for_another_node(
     assert [leg.state == DialogState.EARLY for leg in legs] == [rings_on, True]
 
 
-def test_the_ack_of_a_refusal_confirms_nobody_who_rings(tmp_path: Path) -> None:
-    """It has the tag of one of them, and has found no transaction."""
+def test_ack_for_failure_does_not_confirm_early_dialog(tmp_path: Path) -> None:
+    """The ACK has the tag of an early dialog and matches no transaction."""
     flow = Flow(tmp_path)
     flow.run(["world dialogs=99", "phone alice 192.0.2.1:5060", "registered bob 192.0.2.2:5060"])
     flow.run(["invite alice bob", "reply bob 180", "forget"])

@@ -1,4 +1,4 @@
-"""A 100 comes where an answer takes long, once the INVITE has gone on (RFC 3261 §17.2.1)."""
+"""Tests for delayed 100 Trying: sent for slow responses, after forwarding (RFC 3261 §17.2.1)."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ LINE = "INVITE sip:bob@192.0.2.2:5060"
 
 
 def answers_after(pause: float, folder: Path, then: int) -> list[str]:
-    """What is sent because of a call about which the policy thinks for so many seconds."""
+    """Return the messages sent for an INVITE whose policy sleeps for `pause` seconds."""
 
     async def on_request(request: Request) -> None:
         await request.sleep(pause)
@@ -35,18 +35,19 @@ def answers_after(pause: float, folder: Path, then: int) -> list[str]:
     ("pause", "then", "heard"),
     [
         (0.1, 403, ["403 Forbidden"]),
-        (1.0, 403, ["403 Forbidden"]),  # who hears nothing asks again, if need be another worker
+        # without a 100 the caller retransmits, possibly to another worker
+        (1.0, 403, ["403 Forbidden"]),
         (3.1, 403, ["403 Forbidden"]),
         (3.3, 403, ["100 Trying", "403 Forbidden"]),
-        (0.1, 0, [LINE, "100 Trying"]),  # it has gone on
+        (0.1, 0, [LINE, "100 Trying"]),  # the INVITE has been forwarded
         (1.0, 0, [LINE, "100 Trying"]),
     ],
 )
-def test_who_waits_for_a_policy_is_told_after_three_seconds(tmp_path, pause, then, heard):
+def test_100_is_delayed_three_seconds_while_policy_waits(tmp_path, pause, then, heard):
     assert answers_after(pause, tmp_path, then) == heard
 
 
-def test_nor_while_a_name_server_thinks(tmp_path):
+def test_100_is_delayed_three_seconds_during_dns_lookup(tmp_path):
     async def on_request(request: Request) -> None:
         request.relay([target_for(b"sip:bob@slow.example")])
 
@@ -60,7 +61,7 @@ def test_nor_while_a_name_server_thinks(tmp_path):
     assert [one.line for one in world.wait(2.5)] == ["100 Trying"]
 
 
-def test_who_hears_it_ring_needs_no_100(tmp_path):
+def test_no_100_after_180(tmp_path):
     world = World(tmp_path)
     world.worker.trying_after = 0.2
     alice, bob = Telephone("alice", ALICE), Telephone("bob", address("192.0.2.2:5060"))
@@ -71,7 +72,7 @@ def test_who_hears_it_ring_needs_no_100(tmp_path):
     assert world.wait(1) == []
 
 
-def test_it_has_gone_on_when_any_of_its_branches_has(tmp_path):
+def test_100_is_sent_once_any_branch_is_forwarded(tmp_path):
     async def on_request(request: Request) -> None:
         request.relay([target_for(b"sip:bob@slow.example"), target_for(b"sip:bob@192.0.2.2:5060")])
 

@@ -1,4 +1,4 @@
-"""A BYE comes to a node before that has heard of the call, or of its answer."""
+"""Tests for a BYE or ACK that reaches a node before the call or its 2xx is replicated there."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ RINGING = [
 
 
 class Nodes:
-    """A call goes through one node up to its ACK; then the other one gets its messages."""
+    """A call that is set up through one node, after which its messages go to the other node."""
 
     def __init__(self, flow: Flow) -> None:
         self.flow = flow
@@ -41,7 +41,7 @@ class Nodes:
         return self.flow.world.dialog_table.scan(0, 100)[0]
 
     def move(self, known: list[tuple[bytes, bytes]], node: int = 2) -> None:
-        """To the other node, which knows these calls; or back to the first one."""
+        """Switch to `node`, whose dialog table then contains the records in `known`."""
         self.flow.known_elsewhere = known
         self.flow.run(["elsewhere"])
         tracker = self.flow.world.worker.dialogs
@@ -49,7 +49,7 @@ class Nodes:
         tracker.store.rules = DialogRules(node=node, replicated=True)
 
     def hear(self) -> None:
-        """The first node tells of the call."""
+        """Replicate the first node's record of the call to the current node."""
         table = self.flow.world.dialog_table
         for key, theirs in self.up:
             ours, stamp = table.snapshot(key)
@@ -57,7 +57,7 @@ class Nodes:
             assert table.commit(key, stamp, body, get_u32(body, AT_DUE), units_of(body[AT_STATE]))
 
     def let_pass(self, seconds: float) -> None:
-        """What the worker's loop does after a while."""
+        """Advance time and retry deferred dialog changes, as the worker's loop does."""
         world = self.flow.world
         world.wait(seconds)
         assert world.worker.dialogs is not None
@@ -74,8 +74,8 @@ def nodes(tmp_path: Path) -> Nodes:
 
 @pytest.mark.parametrize("side", ["alice", "bob"])
 @pytest.mark.parametrize("elsewhere", ["bye", "reply"])
-def test_a_bye_waits_for_the_record(nodes, side, elsewhere):
-    """Or its answer alone comes by a node that has seen nothing of the call."""
+def test_bye_waits_for_replicated_record(nodes, side, elsewhere):
+    """Also covers the case where only the BYE's response reaches a node that lacks the record."""
     other = "bob" if side == "alice" else "alice"
     for step in (f"bye {side}", f"reply {other} 200 BYE"):
         if step.startswith(elsewhere):
@@ -93,7 +93,7 @@ def test_a_bye_waits_for_the_record(nodes, side, elsewhere):
     )
 
 
-def test_a_call_of_which_nobody_tells_is_forgotten(nodes):
+def test_changes_for_call_that_is_never_replicated_are_dropped(nodes):
     nodes.move([])
     nodes.flow.run(["ack alice", "bye alice", "reply bob 200 BYE"])
     store = nodes.flow.world.worker.dialogs.store
@@ -105,8 +105,8 @@ def test_a_call_of_which_nobody_tells_is_forgotten(nodes):
     assert nodes.calls() == []
 
 
-def test_the_answer_that_comes_after_the_bye_does_not_bring_the_call_back(nodes):
-    """The node has seen the phone ring itself: the BYE may have ended the ringing."""
+def test_2xx_replicated_after_bye_does_not_revive_call(nodes):
+    """The node saw the early dialog itself, so the BYE might have ended only that."""
     nodes.move([])
     nodes.move(nodes.ringing, 1)
     nodes.flow.run(["bye alice", "reply bob 200 BYE"])
@@ -117,7 +117,7 @@ def test_the_answer_that_comes_after_the_bye_does_not_bring_the_call_back(nodes)
     assert call.answered_ms
 
 
-def test_a_bye_overtakes_the_ack(nodes):
+def test_bye_overtakes_ack(nodes):
     nodes.move(nodes.ringing, 1)
     nodes.flow.run(["bye alice", "reply bob 200 BYE"])
     nodes.flow.run(["again alice ACK"])
@@ -126,8 +126,8 @@ def test_a_bye_overtakes_the_ack(nodes):
     assert [call.state for call in nodes.calls()] == [DialogState.DELETED]
 
 
-def test_nobody_has_heard_the_callee(nodes):
-    """Its answers came by a node that did not know the INVITE yet."""
+def test_bye_ends_call_whose_callee_no_node_has_recorded(nodes):
+    """The callee's responses went through a node that did not know the INVITE yet."""
     invited = nodes.flow.run(["invite alice bob"])
     assert invited
     nodes.up = nodes.rows()
@@ -141,7 +141,7 @@ def test_nobody_has_heard_the_callee(nodes):
     assert [call.end_words for call in ended] == ["Downstream BYE"]
 
 
-def test_an_answer_is_repeated_after_the_bye(nodes):
+def test_2xx_retransmitted_after_bye_does_not_revive_call(nodes):
     nodes.move(nodes.ringing, 1)
     nodes.flow.run(["bye alice", "reply bob 200 BYE"])
     assert nodes.flow.deliver(nodes.flow.phones["bob"], nodes.answer)
@@ -152,7 +152,7 @@ def test_an_answer_is_repeated_after_the_bye(nodes):
 
 
 def unheard(folder: Path, *steps: str, answer: str = "") -> Flow:
-    """Bob has answered a call of which the other node knows only the INVITE."""
+    """Set up a call that Bob has answered while the other node knows only the INVITE."""
     flow = Flow(folder)
     flow.run([*RINGING[:3], *steps, "shared", f"reply bob 200 {answer}"])
     return flow
@@ -178,10 +178,10 @@ BEHIND = (
     [
         ([NAMED], BEHIND),
         (["register bob contact=<sip:bob@10.0.0.2>", NAMED], "contact=sip:bob@10.0.0.2"),
-        ([NAMED, "reply bob 200 tag=first", NAMED], ""),  # a second call under one name
+        ([NAMED, "reply bob 200 tag=first", NAMED], ""),  # a second call with the same key
     ],
 )
-def test_an_ack_says_all_that_the_answer_has_said(tmp_path, steps, answer):
+def test_ack_recreates_callee_leg_as_2xx_would(tmp_path, steps, answer):
     flow = unheard(tmp_path, *steps, answer=answer)
     known = callees(flow)
     flow.run(["elsewhere", "ack alice"])
@@ -189,14 +189,14 @@ def test_an_ack_says_all_that_the_answer_has_said(tmp_path, steps, answer):
     assert "x CONFIRMED | bob CONFIRMED" in flow.run(["calls"])
 
 
-def test_after_a_death_the_second_call_under_one_name_is_known_among_other_routes(tmp_path):
+def test_second_call_with_same_key_is_matched_among_routes_after_crash(tmp_path):
     flow = unheard(tmp_path, NAMED, "reply bob 200 tag=first", NAMED, "forget", answer=BEHIND)
     assert [leg[0] for leg in callees(flow)] == [b"first", b"bob"]
     assert "x CONFIRMED_NA | bob CONFIRMED_NA" in flow.run(["calls"])
 
 
 @pytest.mark.parametrize("ringing", [DIALOG_LEGS - 1, DIALOG_LEGS])
-def test_an_ack_adds_its_callee_only_while_there_is_room(tmp_path, ringing):
+def test_ack_adds_callee_leg_only_below_leg_limit(tmp_path, ringing):
     rings = [f"reply bob 180 tag=t{number}" for number in range(ringing)]
     flow = unheard(tmp_path, NAMED, *rings, answer="tag=last")
     assert flow.run(["elsewhere", "ack alice"])
@@ -204,13 +204,13 @@ def test_an_ack_adds_its_callee_only_while_there_is_room(tmp_path, ringing):
     assert [leg[0] for leg in callees(flow)] == tags[:DIALOG_LEGS]
 
 
-def test_a_bye_of_the_callee_names_him_and_has_no_way_to_him(tmp_path):
+def test_bye_from_callee_creates_leg_without_contact_or_route(tmp_path):
     flow = unheard(tmp_path, NAMED)
     assert flow.run(["elsewhere", "bye bob"])[0].startswith("alice <- BYE")
     assert [leg[:3] for leg in callees(flow)] == [(b"bob", b"", b"")]
 
 
-def test_no_other_request_says_that_somebody_has_answered(tmp_path):
+def test_other_requests_do_not_imply_call_was_answered(tmp_path):
     flow = unheard(tmp_path, NAMED)
     flow.run(["ack alice", "elsewhere", "dialog alice INFO", "dialog bob UPDATE"])
     assert callees(flow) == []

@@ -1,4 +1,4 @@
-"""Two workers of a node and one database: each question is asked once, and all hear the answer."""
+"""Tests for two workers sharing a database: each query runs once and both get the result."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from workers.testing.fake_worker import SECRET
 
 @pytest.fixture
 def workers(tmp_path: Path) -> tuple[GuardedWorld, GuardedWorld]:
-    """Two worlds that share what workers share, and tell each other what they hear."""
+    """Return two workers that share the cache, the nonce table and the database."""
     for name in ("a", "b"):
         (tmp_path / name).mkdir()
     first, second = GuardedWorld(tmp_path / "a"), GuardedWorld(tmp_path / "b")
@@ -29,7 +29,7 @@ def workers(tmp_path: Path) -> tuple[GuardedWorld, GuardedWorld]:
 
 
 def waiting(world: GuardedWorld, call: bytes, password: bytes = b"wonderland") -> Phone:
-    """A phone of alice whose REGISTER has made `world` wait for the database."""
+    """Return a phone of alice whose REGISTER is waiting in `world` for the database."""
     alice = Phone(world, b"alice", password)
     alice.call_id = call
     given = alice.asked()[0]
@@ -46,7 +46,7 @@ def statuses(world: GuardedWorld) -> list[int]:
     return [one.message.status for one in world.collect()]
 
 
-def test_one_question_for_both(workers):
+def test_one_query_serves_both_workers(workers):
     first, second = workers
     first.database.silent = True
     for world, call in ((first, b"one"), (second, b"two"), (first, b"three")):
@@ -61,8 +61,8 @@ def test_one_question_for_both(workers):
     assert [first.count(f"sipherd:{name}") for name in names] == [1, 2, 0]
 
 
-def test_a_new_password_holds_while_another_worker_asks_for_it(workers):
-    """Two phones of one user get it at the same time."""
+def test_new_password_is_accepted_while_another_worker_queries_it(workers):
+    """Two phones of one user switch to the new password at the same time."""
     first, second = workers
     assert Phone(first, b"alice", b"wonderland").register() == 200
     first.database.users[b"alice"] = b"new"
@@ -77,10 +77,10 @@ def test_a_new_password_holds_while_another_worker_asks_for_it(workers):
     assert (statuses(first), statuses(second)) == ([200, 200], [200])
 
 
-def test_what_is_about_to_run_out_is_asked_for_by_one_worker(workers):
+def test_expiring_entry_is_refreshed_by_one_worker(workers):
     assert Phone(workers[0], b"alice", b"wonderland").register() == 200
     workers[0].database.silent = True
-    for seconds in (500, 200):  # and what has run out while the database is away
+    for seconds in (500, 200):  # second round: expired while the database is down
         for world in workers:
             users = world.auth.user_lookup
             users.is_away() if seconds == 200 else users.is_back()
@@ -90,8 +90,8 @@ def test_what_is_about_to_run_out_is_asked_for_by_one_worker(workers):
 
 
 @pytest.mark.parametrize(("state", "status"), [(FOUND, 503), (ABSENT, 401)])
-def test_an_answer_for_which_there_was_no_room(workers, state, status):
-    """A phone must not forget its password for that."""
+def test_result_that_could_not_be_cached(workers, state, status):
+    """A full cache must not cause a 401 that makes a phone discard its password."""
     _, second = workers
     second.database.silent = True
     waiting(second, b"one")
@@ -99,7 +99,7 @@ def test_an_answer_for_which_there_was_no_room(workers, state, status):
     assert statuses(second) == [status]
 
 
-def test_who_comes_later_waits_for_longer(workers):
+def test_each_waiting_request_has_its_own_timeout(workers):
     first, _ = workers
     first.database.silent = True
     waiting(first, b"one")
@@ -110,7 +110,7 @@ def test_who_comes_later_waits_for_longer(workers):
     assert statuses(first) == [200]
 
 
-def test_whoever_has_waited_in_vain_tells_the_other(workers):
+def test_worker_that_times_out_reports_outage_to_others(workers):
     first, second = workers
     first.database.silent = True
     waiting(first, b"one")
@@ -128,7 +128,7 @@ def test_whoever_has_waited_in_vain_tells_the_other(workers):
     assert not second.auth.user_lookup.away, "and that it answers again"
 
 
-def test_a_negative_answer_and_a_failure_are_passed_on(workers):
+def test_negative_result_and_failure_are_shared_between_workers(workers):
     first, second = workers
     first.database.silent = True
     del first.database.users[b"alice"]
@@ -149,20 +149,20 @@ def test_a_negative_answer_and_a_failure_are_passed_on(workers):
     assert first.count("sipherd:auth_fetch_failures") == 1
 
 
-def test_a_worker_that_dies_with_its_question_costs_the_others_time_and_no_503(workers):
+def test_crash_of_querying_worker_delays_others_without_503(workers):
     first, second = workers
     first.database.silent = True
     waiting(first, b"one")
     waiting(second, b"two")
     waiting(second, b"three")
-    first.database.open.clear()  # with the first worker
+    first.database.open.clear()  # the query is lost with the first worker
     assert second.wait(2) == []
     assert len(first.database.asked) == 2
     first.database.answer()
     assert statuses(second) == [200, 200]
 
 
-def test_waiters_of_one_user_are_bounded(workers):
+def test_waiting_requests_per_user_are_limited(workers):
     first, _ = workers
     first.database.silent = True
     for number in range(64):
@@ -174,7 +174,7 @@ def test_waiters_of_one_user_are_bounded(workers):
     assert statuses(first) == [200] * 64
 
 
-def test_a_worker_with_too_many_questions_asks_none(tmp_path: Path) -> None:
+def test_worker_with_too_many_pending_operations_sends_no_query(tmp_path: Path) -> None:
     world = GuardedWorld(tmp_path)
     for _ in range(PENDINGS):
         world.worker.pendings.begin(Pending(), 9.0, world.worker.now)
@@ -182,7 +182,7 @@ def test_a_worker_with_too_many_questions_asks_none(tmp_path: Path) -> None:
     assert (world.database.asked, world.auth.user_lookup.away) == ([], False)
 
 
-def test_a_refused_statement_is_the_trouble_of_its_user_alone(workers):
+def test_failed_statement_affects_only_its_user(workers):
     first, second = workers
     first.database.refuses.add(b"bob")
     bob = Phone(first, b"bob", b"builder")
@@ -199,8 +199,8 @@ def test_a_refused_statement_is_the_trouble_of_its_user_alone(workers):
     assert Phone(second, b"carol", b"christmas").register() == 200, "and can be asked at once"
 
 
-def test_while_the_database_hangs_nobody_known_waits_but_who_finds_it_out(workers):
-    """After the time for which an answer is believed, and for as long as the outage lasts."""
+def test_only_first_cached_user_waits_for_hanging_database(workers):
+    """This applies after the cache TTL has passed, for as long as the outage lasts."""
     first, _ = workers
     names = (b"alice", b"bob")
     phones = [Phone(first, name, first.database.users[name]) for name in names]
@@ -221,7 +221,7 @@ def test_while_the_database_hangs_nobody_known_waits_but_who_finds_it_out(worker
     assert not first.auth.user_lookup.away
 
 
-def test_one_lost_answer_is_no_outage(workers):
+def test_one_lost_result_is_not_an_outage(workers):
     first, _ = workers
     first.database.silent = True
     waiting(first, b"one")
@@ -238,8 +238,8 @@ def test_one_lost_answer_is_no_outage(workers):
     assert alice.register() == 200
 
 
-def test_a_database_that_is_slow_is_not_away_and_its_late_answers_count(workers):
-    """Else telephones that come faster than it answers would have it asked for nothing."""
+def test_slow_database_is_not_down_and_late_results_are_used(workers):
+    """Otherwise, under load faster than the database responds, every query would be wasted."""
     first, second = workers
     assert Phone(first, b"bob", b"builder").register() == 200
     pass_on(first, second)
@@ -264,7 +264,7 @@ def test_a_database_that_is_slow_is_not_away_and_its_late_answers_count(workers)
     assert len(first.database.asked) == 2, "bob, and alice once"
 
 
-def test_a_database_is_slow_for_as_long_as_it_says_something(workers):
+def test_database_counts_as_slow_not_down_while_it_responds(workers):
     users = workers[0].auth.user_lookup
     question = users.worker.features[Authentication].question(
         b"alice", b"example.com", b"example.com"
@@ -276,8 +276,8 @@ def test_a_database_is_slow_for_as_long_as_it_says_something(workers):
         assert users.away == is_away
 
 
-def test_a_failure_that_comes_late_is_no_outage(workers):
-    """Whoever has waited knows that there was no answer."""
+def test_late_failure_is_not_an_outage(workers):
+    """The waiting requests have already timed out."""
     first, _ = workers
     assert Phone(first, b"bob", b"builder").register() == 200
     first.database.silent = True
@@ -291,7 +291,7 @@ def test_a_failure_that_comes_late_is_no_outage(workers):
 
 
 @pytest.mark.parametrize("exists", [True, False])
-def test_the_lost_word_of_an_answer_costs_time_and_no_503(workers, exists):
+def test_lost_result_notification_causes_delay_but_no_503(workers, exists):
     first, second = workers
     if not exists:
         del first.database.users[b"alice"]
@@ -302,7 +302,7 @@ def test_the_lost_word_of_an_answer_costs_time_and_no_503(workers, exists):
     assert [one.message.status for one in second.wait(2.1)] == [200 if exists else 401]
 
 
-def test_who_gets_no_answer_goes_by_what_another_worker_has_heard(tmp_path: Path) -> None:
+def test_timed_out_query_uses_result_cached_by_another_worker(tmp_path: Path) -> None:
     world = GuardedWorld(tmp_path)
     world.database.silent = True
     waiting(world, b"one")
@@ -310,8 +310,8 @@ def test_who_gets_no_answer_goes_by_what_another_worker_has_heard(tmp_path: Path
     assert [one.message.status for one in world.wait(2.1)] == [401]
 
 
-def test_who_asks_at_the_moment_when_the_answer_comes_has_it_at_once(tmp_path: Path) -> None:
-    """After a start storage reads all users, and tells no worker of any."""
+def test_result_cached_just_before_waiting_is_returned_immediately(tmp_path: Path) -> None:
+    """At startup the storage process preloads all users without notifying the workers."""
     world = GuardedWorld(tmp_path)
     users = world.auth.user_lookup
     question = world.auth.question(b"alice", b"example.com", b"example.com")
@@ -324,8 +324,8 @@ def test_who_asks_at_the_moment_when_the_answer_comes_has_it_at_once(tmp_path: P
     assert not world.database.asked
 
 
-def test_who_guesses_while_the_database_hangs_is_told_so_at_once(workers):
-    """Nobody can have a new password then."""
+def test_wrong_password_gets_401_immediately_while_database_is_down(workers):
+    """No password can have changed while the database is down."""
     first, _ = workers
     alice = Phone(first, b"alice", b"wonderland")
     assert alice.register() == 200

@@ -1,4 +1,4 @@
-"""The names, realms and addresses that one user has."""
+"""Tests for matching digest user names, realms and addresses of record to a user."""
 
 from __future__ import annotations
 
@@ -47,10 +47,11 @@ def alice(here: GuardedWorld) -> Phone:
         (b"INVITE", b"sip:0900@example.com", b"sip:bob@example.com", False),
         (b"INVITE", b"sip:0900@example.com", b"sip:example.com", False),
         (b"INVITE", b"sip:bob@example.org", b"sip:bob@example.com", False),
-        (b"INVITE", b"sip:bob@example.org", b"sip:bob@example.net", False),  # none of both is ours
+        # neither domain is local
+        (b"INVITE", b"sip:bob@example.org", b"sip:bob@example.net", False),
     ],
 )
-def test_what_phones_sign_of_the_request_uri(here, alice, method, uri, signed, right):
+def test_accepted_digest_uri_variants(here, alice, method, uri, signed, right):
     given = alice.asked(method, uri=uri)[0]
     answers = alice.send(method, alice.answering(given, method, target=signed), uri=uri)
     assert (answers[-1].status not in (401, 407)) is right
@@ -59,7 +60,7 @@ def test_what_phones_sign_of_the_request_uri(here, alice, method, uri, signed, r
 
 @pytest.mark.parametrize("hashed", [b"alice", b"alice@example.com"])
 @pytest.mark.parametrize("calculate", [True, False])
-def test_a_name_may_be_written_with_its_domain(tmp_path, hashed, calculate):
+def test_digest_username_may_include_domain(tmp_path, hashed, calculate):
     here = GuardedWorld(tmp_path, calculate_ha1=calculate, algorithms=(MD5,))
     hashes = [ha1s_of(name, b"example.com", b"pw")[0] for name in (b"alice", b"alice@example.com")]
     row = [b"pw", hashes[0], None, None, hashes[1]]
@@ -76,8 +77,8 @@ def test_a_name_may_be_written_with_its_domain(tmp_path, hashed, calculate):
     assert phone.send(headers=stranger)[0].status == 401
 
 
-def test_no_answer_about_one_user_is_taken_for_that_about_another():
-    """Namesakes in two domains or realms, and names that begin where a domain ends."""
+def test_cache_keys_of_different_users_never_collide():
+    """Covers equal names in two domains or realms, and ambiguous name/domain boundaries."""
     users = list(product((b"alice", b"Alice", b"malice"), (b"a.co", b"a.com")))
     asked = [kind(*each) for kind in (AliasQuestion, UrisQuestion) for each in users]
     asked += [
@@ -88,7 +89,7 @@ def test_no_answer_about_one_user_is_taken_for_that_about_another():
     assert len({each.key for each in asked}) == len(asked)
 
 
-def test_a_name_may_be_written_with_the_realm_and_be_an_address_of_mail(tmp_path):
+def test_email_style_username_may_have_realm_appended(tmp_path):
     domains = (b"example.com", b"example.org")
     here = GuardedWorld(tmp_path, realm=b"example.com", domains=domains, algorithms=(MD5,))
     here.database.users = {}
@@ -102,7 +103,7 @@ def test_a_name_may_be_written_with_the_realm_and_be_an_address_of_mail(tmp_path
 
 
 def test_one_realm_for_two_domains(tmp_path):
-    """The second has its subdomains from the table."""
+    """The second domain comes from the domain table and accepts subdomains."""
     here = GuardedWorld(tmp_path, realm=b"example.com", algorithms=(MD5,))
     for domains in (here.worker.identity.domains, here.rules.domains):
         domains.replace([[b"example.org", None, b"1"]])
@@ -122,18 +123,19 @@ def test_one_realm_for_two_domains(tmp_path):
             told[password, domain] = phone.send(headers=phone.answering(given), to=to)[-1].status
     assert told == {
         (b"one", b"example.com"): 200,
-        (b"one", b"a.example.org"): 401,  # that carol is somebody else
+        (b"one", b"a.example.org"): 401,  # a different carol
         (b"two", b"example.com"): 401,
         (b"two", b"a.example.org"): 200,
         (b"three", b"example.com"): 200,
-        (b"three", b"a.example.org"): 200,  # nobody else has this name there
+        (b"three", b"a.example.org"): 200,  # no other user has this name there
         (b"guess", b"example.com"): 401,
         (b"guess", b"a.example.org"): 401,
         (b"2", b"example.com"): 401,
-        (b"2", b"a.example.org"): 200,  # also with the domain in the name
+        (b"2", b"a.example.org"): 200,  # also with the domain in the user name
     }
     here.wait(4)
-    assert Phone(here, b"carol", b"guess").register() == 401  # so her namesake is as good as new
+    # refreshes the cache entry of the other carol
+    assert Phone(here, b"carol", b"guess").register() == 401
     database.rows_of[b"carol", b"a.example.org"] = [b"new", None, None, None]
     phone, to = Phone(here, b"carol", b"new"), b"sip:carol@a.example.org"
     phone.call_id = b"new"
@@ -149,8 +151,10 @@ def test_one_realm_for_two_domains(tmp_path):
         (b"d@example.org", b"example.com", b"d@example.org"),
     ],
 )
-def test_who_lacks_a_hash_is_no_guesser_wherever_he_was_found(tmp_path, name, domain, written):
-    """At the realm though he registers in another domain, or by a name with a domain in it."""
+def test_missing_hash_is_not_logged_as_wrong_password_in_any_domain(
+    tmp_path, name, domain, written
+):
+    """The user is found in the realm's domain, or by a user name that includes a domain."""
     domains = (b"example.com", b"example.org")
     here = GuardedWorld(tmp_path, realm=b"example.com", domains=domains, calculate_ha1=False)
     md5 = ha1s_of(name, b"example.com", b"pw")[0]
@@ -163,7 +167,7 @@ def test_who_lacks_a_hash_is_no_guesser_wherever_he_was_found(tmp_path, name, do
 
 
 @pytest.mark.parametrize("domains", [(b"example.com",), (b"192.0.2.100", b"example.com")])
-def test_a_user_is_himself_at_our_address(tmp_path, domains):
+def test_user_is_recognised_at_server_ip_address(tmp_path, domains):
     here = GuardedWorld(tmp_path, domains=domains, algorithms=(MD5,))
     here.database.domains = [b"example.com"]
     phone = Phone(here, b"alice", b"wonderland")
@@ -174,8 +178,8 @@ def test_a_user_is_himself_at_our_address(tmp_path, domains):
     assert phone.send(headers=line, to=to, uri=b"sip:192.0.2.100")[0].status == 200
 
 
-def test_who_had_a_password_for_our_address_keeps_it(tmp_path):
-    """Version 0.1.0 took the address for the realm, and the hashes were made for that."""
+def test_hashes_made_for_ip_address_realm_still_work(tmp_path):
+    """Version 0.1.0 used the IP address as realm, so existing hashes were computed for it."""
     old, new = b"192.0.2.100", b"example.com"
     here = GuardedWorld(tmp_path, domains=(old, new), calculate_ha1=False)
     for realm, password in ((old, b"old"), (new, b"of a namesake")):
@@ -200,7 +204,7 @@ def test_who_had_a_password_for_our_address_keeps_it(tmp_path):
     (first,) = Phone(here, b"bob", b"").asked(b"MESSAGE", **call)[1:]
     line = phone.answering(first, b"MESSAGE", target=call["uri"])
     assert {each.realm for each in challenges(phone.send(b"MESSAGE", line, **call)[0])} == {old}
-    for seconds in (0, 301):  # a nonce that was used, and one that is too old
+    for seconds in (0, 301):  # first a used nonce, then an expired one
         here.wait(seconds)
         again = challenges(phone.send(headers=phone.answering(given), to=to)[0])
         assert {(each.realm, each.stale) for each in again} == {(old, True)}
@@ -208,7 +212,7 @@ def test_who_had_a_password_for_our_address_keeps_it(tmp_path):
     assert {each.realm for each in challenges(phone.send(headers=line, to=to)[0])} == {old}
 
 
-def test_under_a_realm_of_its_own_our_address_is_no_other(tmp_path):
+def test_ip_address_is_no_fallback_realm_if_realm_is_configured(tmp_path):
     here = GuardedWorld(
         tmp_path, realm=b"office", domains=(b"192.0.2.100", b"example.com"), algorithms=(MD5,)
     )
@@ -219,8 +223,8 @@ def test_under_a_realm_of_its_own_our_address_is_no_other(tmp_path):
         assert [(each.realm, each.stale) for each in challenges(answer)] == [(b"office", False)]
 
 
-def test_an_alias_leads_to_a_user_of_another_domain_and_not_to_his_namesake(tmp_path):
-    """There is one realm for both domains; only one of them has a dave."""
+def test_alias_resolves_to_user_of_right_domain(tmp_path):
+    """Both domains share one realm; only one of them has a user dave."""
     here = GuardedWorld(
         tmp_path, realm=b"example.com", domains=(b"example.com", b"example.org"), algorithms=(MD5,)
     )
@@ -250,7 +254,7 @@ def test_an_alias_leads_to_a_user_of_another_domain_and_not_to_his_namesake(tmp_
             assert database.asked[-1] == (URIS, [name, domain])
 
 
-def test_an_alias_of_who_is_one_user_in_all_domains(tmp_path):
+def test_alias_ownership_without_use_domain(tmp_path):
     domains = (b"example.com", b"example.org")
     here = GuardedWorld(tmp_path, realm=b"example.com", domains=domains, use_domain=False)
     phone = Phone(here, b"alice", b"wonderland")
@@ -265,12 +269,11 @@ def test_an_alias_of_who_is_one_user_in_all_domains(tmp_path):
         assert phone.send(headers=line, to=to)[-1].status == status
 
 
-# -------------------------------------------------------------------------------------------------
-# What a hostile user may try, with a password of their own or without: names, realms, headers.
+# -- Attacks with or without a valid password: names, realms and headers --
 
 
-def test_a_domain_without_a_user_is_nobodys(here, alice):
-    """Nobody registers as it. A user who calls as it withholds its number, and has to sign."""
+def test_uri_without_user_belongs_to_no_user(here, alice):
+    """It cannot be registered. A caller using it as From is anonymous and must authenticate."""
     given = alice.asked()[0]
     for nc, nobody in enumerate((b"sip:example.com", b"sip:@example.com", b"sip:%20@example.com")):
         line = alice.answering(given, nc=nc + 1)
@@ -281,8 +284,8 @@ def test_a_domain_without_a_user_is_nobodys(here, alice):
     assert here.location.count == 0
 
 
-def test_names_of_another_user_that_the_database_takes_for_equal(here, alice):
-    """MariaDB compares without case and without trailing spaces; we compare bytes."""
+def test_rows_of_user_equal_only_by_collation_are_ignored(here, alice):
+    """MariaDB ignores case and trailing spaces; sipherd compares bytes."""
     here.database.uris[b"alice"] = [b"reception"]
     here.database.equal = b"Alice "
     line = alice.answering(alice.asked()[0])
@@ -297,7 +300,7 @@ def test_names_of_another_user_that_the_database_takes_for_equal(here, alice):
         *(b"sip:bob@192.0.2.100:5060", b"sip:BOB@example.com", b"sip:bob%00@example.com", BOB),
     ],
 )
-def test_no_spelling_of_a_from_address_of_ours_goes_unasked(here, alice, sender):
+def test_every_spelling_of_local_from_is_challenged(here, alice, sender):
     (asked,) = alice.send(INVITE, uri=BOB, sender=sender)
     assert asked.status == 407
     given = next(each for each in challenges(asked) if each.realm == b"example.com")
@@ -306,7 +309,7 @@ def test_no_spelling_of_a_from_address_of_ours_goes_unasked(here, alice, sender)
     assert here.count("sipherd:refusals_other_user") == 1
 
 
-def test_a_user_whose_name_no_uri_can_hold_bare(here):
+def test_username_that_needs_uri_escaping(here):
     for name, escaped in (
         (b"J\xc3\xbcrg", b"J%c3%BCrg"),
         (b"\xf0\x9f\x8d\x84", b"%F0%9F%8D%84"),
@@ -319,14 +322,14 @@ def test_a_user_whose_name_no_uri_can_hold_bare(here):
         to = b"sip:%b@example.com" % escaped
         line = phone.answering(phone.asked(to=to, sender=to)[0])
         assert phone.send(headers=line, to=to, sender=to)[-1].status == 200
-    for name in (b"%61lice", b"a%40b"):  # of which the URI means another user
+    for name in (b"%61lice", b"a%40b"):  # as a URI these names denote another user
         here.database.users[name] = b"x"
         thief = Phone(here, name, b"x")
         line = thief.answering(thief.asked()[0])
         assert thief.send(headers=line, to=b"sip:%b@example.com" % name)[-1].status == 403
 
 
-def test_one_user_cannot_have_a_record_for_each_port(here, alice):
+def test_port_in_aor_does_not_create_another_record(here, alice):
     given = alice.asked()[0]
     for nc, port in enumerate((b"", b":5060", b":9999"), 1):
         line = alice.answering(given, nc=nc)
@@ -334,8 +337,8 @@ def test_one_user_cannot_have_a_record_for_each_port(here, alice):
     assert here.location.count == 1
 
 
-def test_names_in_uri_are_of_the_users_own_domain(tmp_path):
-    """Alice of example.com may be reception there, and not at another customer's."""
+def test_uri_table_names_apply_only_to_own_domain(tmp_path):
+    """Alice of example.com may use "reception" there, but not in another tenant's domain."""
     here = GuardedWorld(tmp_path, domains=(b"example.com", b"example.net"))
     here.database.uris[b"alice"] = [b"reception"]
     seen: list[object] = []
@@ -357,8 +360,8 @@ def test_names_in_uri_are_of_the_users_own_domain(tmp_path):
     ("named", "host"),
     [(b"example.com", b"example.net"), (b"example.com", b"bank.example"), (None, b"bank.example")],
 )
-def test_a_phone_does_not_choose_its_realm(tmp_path, named, host):
-    """It would be at home wherever it says, and a plain password fits every realm."""
+def test_phone_cannot_choose_its_realm(tmp_path, named, host):
+    """It could otherwise claim any domain, because a plaintext password matches every realm."""
 
     async def policy(request: Request) -> None:
         if await request.authorize(realm=named):
@@ -393,14 +396,14 @@ def test_invented_subdomains_do_not_fill_the_cache(tmp_path):
     assert alice.send(headers=alice.answering(alice.asked(to=to)[0]), to=to)[-1].status == 200
 
 
-def test_credentials_of_the_other_header_do_not_count(here, alice):
+def test_proxy_authorization_does_not_satisfy_401(here, alice):
     line = alice.answering(alice.asked()[0])
     assert alice.send(headers=b"Proxy-" + line)[-1].status == 401
     assert alice.send(headers=line)[-1].status == 200
 
 
-def test_of_two_credentials_for_us_one_wrong_one_spoils_nothing_and_gains_nothing(here, alice):
-    """Under the same algorithm the first counts, whatever stands behind it."""
+def test_first_of_two_credentials_for_own_realm_decides(here, alice):
+    """With the same algorithm the first header is used, whatever follows it."""
     given = alice.asked()[0]
     wrong = Phone(here, b"alice", b"guess")
     both = alice.answering(given, nc=1) + wrong.answering(given, nc=2)
@@ -409,8 +412,8 @@ def test_of_two_credentials_for_us_one_wrong_one_spoils_nothing_and_gains_nothin
     assert alice.send(headers=both)[-1].status == 401
 
 
-def test_a_strong_algorithm_cannot_be_talked_down(tmp_path):
-    """Credentials, or a nonce, of an algorithm that is not offered, with the right password."""
+def test_algorithm_downgrade_is_rejected(tmp_path):
+    """Credentials for an algorithm that was not offered fail even with the right password."""
     here = GuardedWorld(tmp_path, algorithms=(max(NAMES),))
     alice = Phone(here, b"alice", b"wonderland")
     (given,) = alice.asked()
@@ -420,8 +423,8 @@ def test_a_strong_algorithm_cannot_be_talked_down(tmp_path):
     assert here.location.count == 0
 
 
-def test_who_signs_for_us_has_not_signed_for_a_call_that_is_to_be_hidden(tmp_path):
-    """Only within such a call our address stands for the other side."""
+def test_digest_uri_of_server_is_rejected_for_initial_hidden_invite(tmp_path):
+    """The server's address stands for the other party only inside a topology-hidden dialog."""
 
     async def policy(request: Request) -> None:
         request.hide()

@@ -1,4 +1,4 @@
-"""What the database is asked about users, and how its rows are read."""
+"""Tests for database queries about users, and for reading their rows."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from proxy.sip.digest import NOBODY, ha1s_of
 
 
 @pytest.mark.parametrize(("use_domain", "asked"), [(True, b"example.com"), (False, None)])
-def test_a_domain_is_asked_for_where_it_tells_users_apart(use_domain, asked):
+def test_domain_is_queried_only_with_use_domain(use_domain, asked):
     names = b"alice", b"realm", b"example.com"
     question = SubscriberQuestion(*names, use_domain=use_domain, calculate_ha1=True)
     assert question.fields() == [b"alice", asked]
@@ -25,27 +25,28 @@ def test_a_domain_is_asked_for_where_it_tells_users_apart(use_domain, asked):
         ([b"sales", b"example.com", b"", b"example.com"], None),
     ],
 )
-def test_an_alias_is_for_somebody_at_a_domain(row, found):
-    """A database compares without case, and may have gaps."""
+def test_alias_row_needs_exact_name_and_complete_target(row, found):
+    """A database may compare case-insensitively, and rows may have empty columns."""
     other = [b"Sales", b"example.com", b"bob", b"example.com"]
     assert AliasQuestion(b"sales", b"example.com.").encode([other, other, row]) == found
 
 
-def test_a_domain_is_the_same_however_it_is_written():
+def test_domain_is_normalised():
     assert AliasQuestion(b"sales", b"example.com.").fields() == [b"sales", b"example.com"]
     hashes: list[bytes | None] = [b"0" * 32, b"1" * 32, b"2" * 32]
     rows = [
         [b"alice", domain, None, own, None, None]
         for domain, own in zip((b"example.org", b"", b"Example.COM."), hashes, strict=True)
     ]
-    for domain, row in ((b"example.com", rows[2]), (b"example.net", rows[0])):  # else the first
+    # without a match, the first row is used
+    for domain, row in ((b"example.com", rows[2]), (b"example.net", rows[0])):
         names = b"alice", b"example.org", domain
         question = SubscriberQuestion(*names, use_domain=False, calculate_ha1=False)
         assert question.encode(rows) == question.encode([row])
 
 
 @pytest.mark.parametrize(("more", "ha1b"), [([b" %b " % (b"3" * 32)], b"3" * 32), ([], None)])
-def test_a_name_with_its_domain_has_the_hash_of_its_own_column_alone(more, ha1b):
+def test_username_with_domain_uses_only_ha1b_column(more, ha1b):
     question = SubscriberQuestion(
         b"a", b"b", use_domain=True, calculate_ha1=False, full_name=b"a@b"
     )
@@ -56,12 +57,12 @@ def test_a_name_with_its_domain_has_the_hash_of_its_own_column_alone(more, ha1b)
     ]
 
 
-def test_a_hash_in_the_column_of_another_spoils_no_other():
+def test_hash_in_wrong_column_does_not_affect_other_hashes():
     record = subscriber.pack((b"1" * 64, b"2" * 64, None))
     assert [subscriber.ha1_in(record, kind) for kind in range(2)] == [NOBODY[0], b"2" * 64]
 
 
-def test_a_subscriber_is_what_stands_for_the_password():
+def test_subscriber_record_stores_hashes_not_password():
     ha1s = ha1s_of(b"alice", b"example.com", b" secret ")
     question = SubscriberQuestion(b"alice", b"example.com", use_domain=True, calculate_ha1=True)
     assert question.encode([[b"Alice", b"example.com", b"secret", None, None, None]]) is None
@@ -85,7 +86,7 @@ def test_a_subscriber_is_what_stands_for_the_password():
 ALIKE = ((b"a", b"bc"), (b"ca", b"b"), (b"a", b"c"))
 
 
-def test_questions_of_different_kinds_are_kept_apart():
+def test_query_kinds_have_distinct_cache_keys():
     keys = {
         AliasQuestion(b"a", b"b").key,
         AliasQuestion(b"b", b"a").key,
@@ -102,6 +103,6 @@ def test_questions_of_different_kinds_are_kept_apart():
 @pytest.mark.parametrize(
     ("names", "found"), [([None, b"sales", b"", b"X "], b"sales\0X "), ([], None)]
 )
-def test_a_name_without_a_text_is_none(names, found):
+def test_empty_uri_names_are_skipped(names, found):
     rows = [[b"alice", name] for name in names]
     assert UrisQuestion(b"alice", b"example.com").encode(rows) == found

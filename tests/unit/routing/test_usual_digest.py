@@ -1,4 +1,4 @@
-"""The short way of digest decides as the general code does, whatever a phone writes."""
+"""Tests that the digest fast path decides exactly like the general path, for any input."""
 
 from __future__ import annotations
 
@@ -21,13 +21,13 @@ async def usual(request: Request) -> None:
 
 
 async def general(request: Request) -> None:
-    """A realm that is named keeps to the general code."""
+    """Authorize with an explicit realm, which forces the general path."""
     if await request.authorize(realm=b"example.com") is not None:
         request.save()
 
 
 class Twins:
-    """Two nodes with one secret that are sent the same, and have to do the same."""
+    """Two nodes, one on the fast path and one on the general path, that get the same requests."""
 
     def __init__(self, folder: Path, **rules: bytes) -> None:
         self.worlds = []
@@ -40,7 +40,9 @@ class Twins:
         self.offers = challenges(answers[0])
 
     def same(self, headers: bytes, **options: bytes) -> int:
-        """The status that both have answered; all that they have counted is the same too."""
+        """Send a REGISTER to both nodes, assert equal results and counters, and return the
+        status.
+        """
         self.phone.cseq += 1
         text = self.phone.text(b"REGISTER", headers, **options)
         found = []
@@ -57,7 +59,7 @@ def twins(tmp_path: Path) -> Twins:
     return Twins(tmp_path)
 
 
-CHANGES = [  # of a right answer to a challenge
+CHANGES = [  # edits to a correct Authorization header
     (b"", b""),
     (b", ", b","),
     (b"username=", b"Username="),
@@ -80,7 +82,7 @@ CHANGES = [  # of a right answer to a challenge
 
 @pytest.mark.parametrize("offer", [0, 1])
 @pytest.mark.parametrize(("old", "new"), CHANGES)
-def test_each_spelling_gets_the_same_answer(twins, offer, old, new):
+def test_each_header_variant_gets_same_response_on_both_paths(twins, offer, old, new):
     line = twins.phone.answering(twins.offers[offer])
     statuses = [twins.same(line.replace(old, new, 1)) for _ in range(2)]
     if old == new:
@@ -88,8 +90,8 @@ def test_each_spelling_gets_the_same_answer(twins, offer, old, new):
 
 
 @pytest.mark.parametrize("offer", [0, 1])
-def test_the_hash_of_the_short_way_is_right(twins, offer):
-    """Else the general code would compute another, and accept the phone all the same."""
+def test_fast_path_computes_correct_digest(twins, offer):
+    """If it did not, the general path would recompute the digest and hide the bug."""
     verifier = twins.worlds[0].auth.verifier
     for nc in range(1, 9):
         before = verifier.hashes
@@ -99,7 +101,7 @@ def test_the_hash_of_the_short_way_is_right(twins, offer):
 
 @settings(max_examples=200)
 @given(at=st.integers(0, 400), byte=st.integers(1, 255), offer=st.integers(0, 1))
-def test_a_byte_that_was_changed_gets_the_same_answer(tmp_path_factory, at, byte, offer):
+def test_random_byte_change_gets_same_response_on_both_paths(tmp_path_factory, at, byte, offer):
     twins = Twins(tmp_path_factory.mktemp("twins"))
     line = bytearray(twins.phone.answering(twins.offers[offer]))
     at %= len(line) - 2
@@ -108,7 +110,7 @@ def test_a_byte_that_was_changed_gets_the_same_answer(tmp_path_factory, at, byte
     twins.same(bytes(line))
 
 
-def test_another_address_is_left_to_the_general_code(twins):
+def test_other_aor_falls_back_to_general_path(twins):
     line = twins.phone.answering(twins.offers[1])
     assert twins.same(line, to=b"sip:bob@example.com") == 403
     assert twins.same(twins.phone.answering(twins.offers[1], nc=2), to=b"sip:%61lice@example.com")
@@ -120,7 +122,7 @@ def test_another_address_is_left_to_the_general_code(twins):
         (b"sip:alice@example.com:5060", 200),
         (b"sip:alice@example.com;transport=UDP", 200),
         (b"sip:alice@example.com:5060;transport=tcp", 200),
-        (b"sip:alice@example.com:5080", 200),  # a port says where a user is, and not who
+        (b"sip:alice@example.com:5080", 200),  # the port is not part of the user's identity
         (b"sip:alice@example.com:506099", 400),
         (b"sip:alice@example.com;transport=udp;transport=tcp", 400),
         (b"sip:alice@example.com;transport=udp@example.net", 400),
@@ -130,11 +132,11 @@ def test_another_address_is_left_to_the_general_code(twins):
         (b"sip:alice@example.net;transport=UDP", 403),
     ],
 )
-def test_port_and_transport_in_an_address_name_nobody_else(twins, to, status):
+def test_port_and_transport_in_aor_do_not_change_user(twins, to, status):
     assert twins.same(twins.phone.answering(twins.offers[1]), to=to) == status
 
 
-def test_a_name_with_a_colon_is_not_the_user_before_it(twins):
+def test_username_with_colon_does_not_match_its_prefix(twins):
     for world in twins.worlds:
         world.database.users[b"alice:x"] = b"mine"
     thief = Phone(twins.worlds[0], b"alice:x", b"mine")
@@ -143,7 +145,7 @@ def test_a_name_with_a_colon_is_not_the_user_before_it(twins):
         assert twins.same(line, to=b"sip:alice:x@example.com") == 403
 
 
-def test_an_old_nonce_is_refused_before_it_is_counted(twins):
+def test_expired_nonce_is_rejected_before_it_is_counted(twins):
     line = twins.phone.answering(twins.offers[1])
     for world in twins.worlds:
         world.wait(301)
@@ -151,14 +153,14 @@ def test_an_old_nonce_is_refused_before_it_is_counted(twins):
     assert twins.worlds[0].count("sipherd:auth_stale") == 1
 
 
-def test_a_stranger_is_told_what_a_wrong_password_is_told(twins):
+def test_unknown_user_gets_same_response_as_wrong_password(twins):
     wrong = Phone(twins.worlds[0], b"alice", b"guess").answering(twins.offers[1])
     nobody = Phone(twins.worlds[0], b"nobody", b"guess").answering(twins.offers[1])
     assert twins.same(wrong) == 401
     assert twins.same(nobody, to=b"sip:nobody@example.com") == 401
 
 
-def test_a_nonce_that_somebody_holds_is_left_to_the_general_code(twins):
+def test_locked_nonce_falls_back_to_general_path(twins):
     line = twins.phone.answering(twins.offers[1])
     sets = [512 * (1 + at) for at in range(twins.worlds[0].used.set_mask + 1)]
     for world in twins.worlds:
@@ -173,7 +175,7 @@ def test_a_nonce_that_somebody_holds_is_left_to_the_general_code(twins):
 
 
 @pytest.mark.parametrize(("wish", "status"), [({"realm": b"other"}, 401), ({"www": False}, 407)])
-def test_credentials_of_the_usual_kind_are_none_where_a_policy_wants_others(tmp_path, wish, status):
+def test_fast_path_respects_realm_and_www_arguments(tmp_path, wish, status):
     twins = Twins(tmp_path, realm=b"example.com")
 
     async def particular(request: Request) -> None:

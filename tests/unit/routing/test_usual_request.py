@@ -1,4 +1,4 @@
-"""A request that is written in one step is the one that the general code writes."""
+"""Tests that the request fast path builds the same bytes as the general path."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def here(tmp_path_factory: pytest.TempPathFactory) -> World:
     further=st.booleans(),
     dropped=st.integers(0, 2),
 )
-def test_it_goes_on_byte_for_byte(here, headers, hops, via, further, dropped):
+def test_forwarded_request_is_identical_on_both_paths(here, headers, hops, via, further, dropped):
     vias = (f"{via};branch=z9hG4bKa", *(["198.51.100.7;branch=z9hG4bKb"] if further else []))
     message = request("MESSAGE", headers="|".join(headers), vias=vias, max_forwards=hops)
     relay = relay_of(here, message)
@@ -50,8 +50,7 @@ def test_it_goes_on_byte_for_byte(here, headers, hops, via, further, dropped):
     assert relay.build(target_for(URI), BRANCH, 0, 0) == expected
 
 
-# -------------------------------------------------------------------------------------------------
-# The short way of ACKs sends on what the general code does, or leaves everything as it was.
+# -- The ACK fast path forwards what the general path would, or changes nothing --
 
 
 ALICE, BOB = address("192.0.2.1:5060"), address("192.0.2.2:5060")
@@ -59,7 +58,7 @@ PLAIN, INSIDE = "sip:bob@192.0.2.2:5060", "sip:bob@10.0.0.7:5060"
 
 
 class Twins:
-    """Two nodes with one secret and one call, that bob has answered."""
+    """Two nodes with the same secret and the same call, which bob has answered."""
 
     def __init__(self, folder: Path, contact: str, *, tracked: bool) -> None:
         self.worlds = []
@@ -75,13 +74,13 @@ class Twins:
         self.ack = self.alice.ack(parse(answer[0])).decode()
 
     def to_both(self, data: bytes, phone: Telephone) -> list[bytes]:
-        """What both send because of a message."""
+        """Deliver a message to both nodes, assert equal output, and return it."""
         found = [[one.data for one in world.deliver(data, phone.at)] for world in self.worlds]
         assert found[0] == found[1]
         return found[0]
 
     def same(self, text: str) -> tuple[bool, int]:
-        """Whether the short way has taken an ACK, and how many both have sent."""
+        """Deliver an ACK to both nodes; return (fast path taken, number of messages sent)."""
         usual, general = self.worlds
         ack = parse(text.encode())
         before = seen(usual)
@@ -97,17 +96,17 @@ class Twins:
 
 
 def seen(world: World) -> tuple[object, ...]:
-    """All that an ACK may change."""
+    """Return a snapshot of all state that an ACK may change."""
     counts = [world.counters.get(counters.column_of(at)) for at in range(len(counters.NAMES))]
     return counts, len(world.layer.outbox), len(world.layer.timers)
 
 
 @pytest.mark.parametrize("tracked", [False, True])
 @pytest.mark.parametrize("contact", [PLAIN, INSIDE])
-def test_an_ordinary_ack_takes_the_short_way(tmp_path, contact, tracked):
+def test_ordinary_ack_takes_fast_path(tmp_path, contact, tracked):
     twins = Twins(tmp_path, contact, tracked=tracked)
     assert twins.same(twins.ack) == (True, 1)
-    assert twins.same(twins.ack) == (True, 1)  # to the answer again
+    assert twins.same(twins.ack) == (True, 1)  # the ACK for a retransmitted 2xx
 
 
 @pytest.mark.parametrize(
@@ -126,7 +125,7 @@ def test_an_ordinary_ack_takes_the_short_way(tmp_path, contact, tracked):
         ("ACK sip:bob@192.0.2.2:5060", "ACK sip:bob@phone.example.net", False, 0),
     ],
 )
-def test_an_odd_ack_is_sent_on_alike(tmp_path, old, new, taken, sent):
+def test_unusual_ack_is_forwarded_identically(tmp_path, old, new, taken, sent):
     twins = Twins(tmp_path, PLAIN, tracked=False)
     assert old in twins.ack
     assert twins.same(twins.ack.replace(old, new, 1)) == (taken, sent)

@@ -1,4 +1,4 @@
-"""The short way of responses passes on what the general code does, whatever a callee writes."""
+"""Tests that the response fast path forwards exactly what the general path does."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ pytestmark = pytest.mark.compiled
 
 ALICE, BOB = address("192.0.2.1:5060"), address("192.0.2.2:5060")
 INSIDE = "sip:bob@10.0.0.7:5060"
-CHANGES = [  # of an ordinary answer
+CHANGES = [  # edits to an ordinary response
     ("Via: ", "Via:"),
     (";i=tcp-5", ";i=tcp-6"),
     (";i=tcp-5", ""),
@@ -87,7 +87,9 @@ CHANGES = [  # of an ordinary answer
 
 
 def policy_that(dialogs: DialogSettings | None) -> Policy | None:
-    """The shipped policy; with dialogs one that keeps what both sides say, to ask them again."""
+    """Return None (the default policy), or with `dialogs` one that stores SDP for re-INVITE
+    pings.
+    """
 
     async def on_request(request: Request) -> None:
         if request.method == "INVITE" and not request.in_dialog:
@@ -102,10 +104,9 @@ def policy_that(dialogs: DialogSettings | None) -> Policy | None:
 
 
 class Twins:
-    """Two nodes with one secret that are sent the same, and have to do the same.
+    """Two nodes with the same secret that get the same messages and must behave identically.
 
-    A line end before a message keeps to the general code. With `by_stream` both telephones have
-    connections.
+    A leading CRLF forces the general path. With `by_stream` both phones use TCP.
     """
 
     def __init__(
@@ -132,7 +133,7 @@ class Twins:
         self.contact, self.vias = contact, vias
 
     def to_both(self, data: bytes, phone: Telephone) -> list[Message]:
-        """What both send because of a request."""
+        """Deliver a request to both nodes, assert equal output, and return it."""
         found = [
             [one.data for one in world.deliver(data, phone.at, self.listener)]
             for world in self.worlds
@@ -141,12 +142,12 @@ class Twins:
         return [parse(one) for one in found[0]]
 
     def call(self, method: str = "INVITE") -> Message:
-        """A request to bob as it arrives there."""
+        """Send a request to bob and return it as forwarded."""
         sent = self.alice.request(method, "sip:bob@example.com", headers=self.vias)
         return self.to_both(sent, self.alice)[-1]
 
     def answer(self, request: Message, status: int, changes: list[tuple[str, str]]) -> bytes:
-        """What bob says to it, with some pieces of text exchanged."""
+        """Build bob's response to `request`, with the text replacements in `changes` applied."""
         self.bob.received.append(request)
         text = self.bob.reply(status, request.method, contact=self.contact).decode()
         for old, new in changes:
@@ -154,7 +155,7 @@ class Twins:
         return text.encode()
 
     def same(self, data: bytes) -> bool:
-        """Let both have a response; whether the short way has taken it."""
+        """Deliver a response to both nodes; return True if the fast path handled it."""
         from proxy.core.fast_response import passed_on
 
         usual, general = self.worlds
@@ -171,7 +172,7 @@ class Twins:
 
 
 def seen(world: World) -> tuple[object, ...]:
-    """All that a response may change."""
+    """Return a snapshot of all state that a response may change."""
     layer = world.layer
     states = [(one.state, one.datagram, one.user is None) for one in layer.everything()]
     counts = [world.counters.get(counters.column_of(at)) for at in range(len(counters.NAMES))]
@@ -191,19 +192,22 @@ def seen(world: World) -> tuple[object, ...]:
 @pytest.mark.parametrize("contact", ["sip:bob@192.0.2.2:5060", INSIDE])
 @pytest.mark.parametrize("vias", ["", "Via: SIP/2.0/UDP 198.51.100.7;branch=z9hG4bKfar"])
 @pytest.mark.parametrize("by_stream", [False, True])
-def test_an_ordinary_answer_takes_the_short_way(
+def test_ordinary_response_takes_fast_path(
     tmp_path: Path, method: str, contact: str, vias: str, by_stream: bool
 ) -> None:
     twins = Twins(tmp_path, contact, vias, by_stream)
     request = twins.call(method)
     for status in (100, 180, 183, 200):
         assert twins.same(twins.answer(request, status, []))
-    assert not twins.same(twins.answer(request, 200, []))  # again: its request is forgotten
+    # retransmission: the request state is already gone
+    assert not twins.same(twins.answer(request, 200, []))
 
 
 @pytest.mark.parametrize("contact", ["sip:bob@192.0.2.2:5060", INSIDE])
 @pytest.mark.parametrize("by_stream", [False, True])
-def test_the_end_of_a_call_is_answered_alike(tmp_path: Path, contact: str, by_stream: bool) -> None:
+def test_response_to_bye_is_forwarded_identically(
+    tmp_path: Path, contact: str, by_stream: bool
+) -> None:
     twins = Twins(tmp_path, contact, "", by_stream)
     answer = twins.answer(twins.call(), 200, [])
     assert twins.same(answer)
@@ -217,7 +221,7 @@ def test_the_end_of_a_call_is_answered_alike(tmp_path: Path, contact: str, by_st
 
 @pytest.mark.parametrize("contact", ["sip:bob@192.0.2.2:5060", INSIDE])
 @pytest.mark.parametrize("by_stream", [False, True])
-def test_a_dialog_learns_the_same_from_ordinary_answers(
+def test_ordinary_responses_update_dialog_identically(
     tmp_path: Path, contact: str, by_stream: bool
 ) -> None:
     twins = Twins(tmp_path, contact, "", by_stream, DialogSettings(enabled=True))
@@ -227,7 +231,9 @@ def test_a_dialog_learns_the_same_from_ordinary_answers(
 
 
 @pytest.mark.parametrize("change", CHANGES)
-def test_a_dialog_learns_the_same_from_each_oddity(tmp_path: Path, change: tuple[str, str]) -> None:
+def test_unusual_responses_update_dialog_identically(
+    tmp_path: Path, change: tuple[str, str]
+) -> None:
     twins = Twins(tmp_path, "sip:bob@192.0.2.2:5060", "", False, DialogSettings(enabled=True))
     request = twins.call()
     for status in (180, 200):
@@ -235,26 +241,26 @@ def test_a_dialog_learns_the_same_from_each_oddity(tmp_path: Path, change: tuple
 
 
 @pytest.mark.parametrize("status", [302, 486, 503, 603])
-def test_a_failure_goes_the_general_way(tmp_path: Path, status: int) -> None:
+def test_failure_response_takes_general_path(tmp_path: Path, status: int) -> None:
     twins = Twins(tmp_path, INSIDE)
     request = twins.call()
     assert not twins.same(twins.answer(request, status, []))
     assert not twins.same(twins.answer(request, 200, []))
 
 
-def test_a_cancelled_call_is_answered_alike(tmp_path: Path) -> None:
+def test_responses_after_cancel_are_forwarded_identically(tmp_path: Path) -> None:
     twins = Twins(tmp_path, INSIDE)
     request = twins.call()
     twins.same(twins.answer(request, 180, []))
     sent = twins.to_both(twins.alice.cancel(), twins.alice)
     cancel = next(one for one in sent if one.is_request)
     assert not twins.same(twins.answer(cancel, 200, []))
-    twins.same(twins.answer(request, 200, []))  # it has crossed the CANCEL
+    twins.same(twins.answer(request, 200, []))  # the 200 has crossed the CANCEL
 
 
 @settings(deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(data=st.data())
-def test_all_answers_are_passed_on_alike(tmp_path_factory, data: st.DataObject) -> None:
+def test_random_responses_are_forwarded_identically(tmp_path_factory, data: st.DataObject) -> None:
     contact = data.draw(st.sampled_from(["sip:bob@192.0.2.2:5060", INSIDE]))
     twins = Twins(tmp_path_factory.mktemp("twins"), contact, "", data.draw(st.booleans()))
     request = twins.call(data.draw(st.sampled_from(["INVITE", "MESSAGE"])))
@@ -265,7 +271,7 @@ def test_all_answers_are_passed_on_alike(tmp_path_factory, data: st.DataObject) 
 
 @pytest.mark.parametrize("change", CHANGES)
 @pytest.mark.parametrize("by_stream", [False, True])
-def test_each_oddity_is_passed_on_alike(
+def test_each_unusual_response_is_forwarded_identically(
     tmp_path: Path, change: tuple[str, str], by_stream: bool
 ) -> None:
     twins = Twins(tmp_path, "sip:bob@192.0.2.2:5060", "", by_stream)

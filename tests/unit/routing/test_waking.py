@@ -1,4 +1,4 @@
-"""Calls to phones that sleep: who gets a push, who rings when, and what the caller hears."""
+"""Tests for push notifications: when a push is sent, which phone rings, and the responses."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ CALL = {"provider": "apns", "param": "TEAM.org.example.voip", "prid": "00fc13ad"
 
 
 class Phones:
-    """A proxy with one mobile phone, which comes and goes by TCP, and desk phones by UDP."""
+    """A proxy with one mobile phone that connects and disconnects over TCP, and UDP desk phones."""
 
     def __init__(self, folder: Path, rows: int = 100, policy: Path = POLICY) -> None:
         self.kit = PolicyKit(policy)
@@ -46,7 +46,7 @@ class Phones:
         self.prepare(os.getpid())
 
     def prepare(self, process: int) -> None:
-        """What a worker has beside its core."""
+        """Set up the worker's listeners, flows, stored requests and push support."""
         worker = self.kit.world.worker
         here = address("192.0.2.100:5060")
         worker.identity = Identity([here], (b"example.com",), (address_by(here, TCP),))
@@ -61,7 +61,7 @@ class Phones:
     def register(
         self, token: str = TOKEN, port: int = 0, connects: bool = True, outbound: str = ""
     ) -> None:
-        """The phone connects from a new port and registers."""
+        """Connect the mobile phone from a new port and register it."""
         self.slot += 1
         if connects:
             place = address(f"203.0.113.9:{40_000 + self.slot}")
@@ -85,21 +85,21 @@ class Phones:
         assert answer.message.status == 200
 
     def sleep(self) -> None:
-        """Its connection closes."""
+        """Close the mobile phone's connection."""
         self.open.close(self.slot)
 
     @property
     def waiting(self) -> int:
-        """How many requests wait."""
+        """The number of stored requests that are waiting for a phone."""
         return len(self.kit.world.worker.features[KeptRequests].rows())
 
     @property
     def pushes(self) -> list[dict[str, str]]:
-        """What the service has been told."""
+        """The payloads sent to the push service."""
         return [json.loads(body or b"") for url, body in self.kit.web.asked if url == PUSH_URL]
 
     def goes_to_phone(self, sent: list[Sent]) -> Sent:
-        """The one message that went to it, by the connection it has now."""
+        """Return the only message in `sent` that went to the mobile phone's current connection."""
         (one,) = [each for each in sent if each.to == self.way]
         return one
 
@@ -115,11 +115,11 @@ def statuses(sent: list[Sent]) -> list[int]:
     return [each.message.status for each in sent if not each.message.is_request]
 
 
-def test_the_connection_of_a_phone_is_one_that_somebody_needs(phones):
+def test_connection_of_registered_phone_is_marked_bound(phones):
     assert phones.open.is_bound(phones.way.flow)
 
 
-def test_who_is_awake_is_called_and_gets_no_push(phones):
+def test_connected_phone_is_called_without_push(phones):
     sent = phones.kit.request("INVITE", "sip:bob@example.com")
     invite = phones.goes_to_phone(sent)
     assert "00fc13ad" not in invite.data.decode()
@@ -129,7 +129,7 @@ def test_who_is_awake_is_called_and_gets_no_push(phones):
     assert phones.waiting == 0
 
 
-def test_a_sleeper_gets_a_push_and_rings_when_it_comes(phones):
+def test_disconnected_phone_gets_push_and_rings_after_register(phones):
     phones.sleep()
     kit = phones.kit
     assert statuses(kit.request("INVITE", "sip:bob@example.com")) == [100]
@@ -138,7 +138,7 @@ def test_a_sleeper_gets_a_push_and_rings_when_it_comes(phones):
     assert phones.waiting == 1
     assert kit.advance(8) == []
     phones.register()
-    phones.sleep()  # and has lost its way before anybody looked
+    phones.sleep()  # disconnects again before the next check
     assert kit.advance(1) == []
     phones.register()
     invite = phones.goes_to_phone(kit.advance(1))
@@ -162,7 +162,7 @@ async def on_request(request):
 """
 
 
-def test_lines_for_one_phone_reach_it_when_it_has_woken_up(tmp_path):
+def test_per_target_headers_reach_phone_after_push(tmp_path):
     (tmp_path / "routing.py").write_text(FOR_EACH)
     phones = Phones(tmp_path, policy=tmp_path / "routing.py")
     phones.register()
@@ -172,7 +172,7 @@ def test_lines_for_one_phone_reach_it_when_it_has_woken_up(tmp_path):
     assert phones.goes_to_phone(phones.kit.advance(0.3)).header("Alert-Info") == "<bell>"
 
 
-def test_lines_for_one_phone_reach_it_by_its_other_flow(tmp_path):
+def test_per_target_headers_reach_phone_over_its_other_flow(tmp_path):
     (tmp_path / "routing.py").write_text(FOR_EACH)
     phones = Phones(tmp_path, policy=tmp_path / "routing.py")
     for flow in (1, 2):
@@ -182,8 +182,8 @@ def test_lines_for_one_phone_reach_it_by_its_other_flow(tmp_path):
     assert (second.to.port, second.header("Alert-Info")) == (40_001, "<bell>")
 
 
-def test_nobody_comes_in_the_place_of_a_phone_that_sleeps(phones):
-    """Another one of the same user, with a token of its own."""
+def test_other_phone_registering_does_not_get_waiting_call(phones):
+    """The other phone belongs to the same user but has its own push token."""
     phones.sleep()
     phones.kit.request("INVITE", "sip:bob@example.com")
     phones.register(TOKEN.replace("00fc", "11fc"))
@@ -191,8 +191,8 @@ def test_nobody_comes_in_the_place_of_a_phone_that_sleeps(phones):
     assert phones.waiting == 1
 
 
-def test_nobody_is_told_that_a_message_comes_no_more(phones):
-    """Linphone has a token of its own for messages."""
+def test_expired_message_sends_no_cancel_push(phones):
+    """Linphone has a separate token for messages."""
     params = ";pn-provider=apns;pn-param=TEAM.org.linphone.phone.remote&voip"
     phones.register(params + ";pn-prid=AAAA:remote&BBBB:voip")
     phones.sleep()
@@ -213,7 +213,7 @@ def test_nobody_is_told_that_a_message_comes_no_more(phones):
         ('"Somebody" <sip:Anonymous@example.com>;tag=1', ("", "")),
     ],
 )
-def test_a_push_says_who_calls_unless_that_is_withheld(phones, caller, shown):
+def test_push_includes_caller_id_unless_withheld(phones, caller, shown):
     phones.sleep()
     lines = [
         "INVITE sip:bob@example.com SIP/2.0",
@@ -231,7 +231,7 @@ def test_a_push_says_who_calls_unless_that_is_withheld(phones, caller, shown):
     assert (push["caller"], push["name"]) == shown
 
 
-def test_a_push_names_who_calls_as_the_phone_will_hear_it(tmp_path):
+def test_push_has_caller_id_as_rewritten_by_policy(tmp_path):
     relay = relay_of(World(tmp_path), request())
     relay.rename(FROM, b'"Sales" <sip:100@example.com>;tag=a')
     assert caller_shown(relay) == {"caller": "sip:100@example.com", "name": "Sales"}
@@ -244,7 +244,7 @@ def test_a_push_names_who_calls_as_the_phone_will_hear_it(tmp_path):
 
 
 @pytest.mark.parametrize(("after", "within"), [(0.5, 0.2), (5.5, 0.2), (8.5, 1.0)])
-def test_a_phone_that_comes_soon_is_found_sooner(phones, after, within):
+def test_polling_for_woken_phone_is_faster_at_first(phones, after, within):
     phones.sleep()
     phones.kit.request("INVITE", "sip:bob@example.com")
     phones.kit.advance(after)
@@ -252,7 +252,7 @@ def test_a_phone_that_comes_soon_is_found_sooner(phones, after, within):
     assert phones.goes_to_phone(phones.kit.advance(within)).message.method == "INVITE"
 
 
-def test_two_phones_that_sleep_are_waited_for_each(phones):
+def test_two_disconnected_phones_each_get_push(phones):
     phones.register(TOKEN.replace("00fc", "11fc"))
     for slot in (1, 2):
         phones.open.close(slot)
@@ -260,7 +260,7 @@ def test_two_phones_that_sleep_are_waited_for_each(phones):
     assert (phones.waiting, len(phones.pushes)) == (2, 2)
 
 
-def test_a_desk_phone_rings_meanwhile_and_either_may_answer(phones):
+def test_desk_phone_rings_during_push_and_either_may_answer(phones):
     phones.kit.register("sip:bob@example.com", "sip:bob@192.0.2.2:5060")
     phones.sleep()
     kit = phones.kit
@@ -276,7 +276,7 @@ def test_a_desk_phone_rings_meanwhile_and_either_may_answer(phones):
 @pytest.mark.parametrize(
     ("method", "told"), [("INVITE", ["call", "cancel"]), ("MESSAGE", ["message"])]
 )
-def test_the_desk_phone_answers_before_the_other_comes(phones, method, told):
+def test_desk_phone_answers_before_mobile_registers(phones, method, told):
     phones.kit.register("sip:bob@example.com", "sip:bob@192.0.2.2:5060")
     phones.sleep()
     desk = phones.kit.request(method, "sip:bob@example.com")[-1]
@@ -287,7 +287,7 @@ def test_the_desk_phone_answers_before_the_other_comes(phones, method, told):
     assert phones.kit.advance(1) == []
 
 
-def test_a_message_that_the_desk_phone_has_taken_leaves_no_cycle(phones):
+def test_message_delivered_to_desk_phone_leaves_no_reference_cycle(phones):
     phones.kit.register("sip:bob@example.com", "sip:bob@192.0.2.2:5060")
     phones.sleep()
     desk = phones.kit.request("MESSAGE", "sip:bob@example.com")[-1]
@@ -297,7 +297,7 @@ def test_a_message_that_the_desk_phone_has_taken_leaves_no_cycle(phones):
     assert [branch.context for branch in branches] == [None, None]
 
 
-def test_a_desk_phone_that_is_busy_waits_for_the_other(phones):
+def test_486_from_desk_phone_is_held_until_push_times_out(phones):
     phones.kit.register("sip:bob@example.com", "sip:bob@192.0.2.2:5060")
     phones.sleep()
     _, desk = phones.kit.request("INVITE", "sip:bob@example.com")
@@ -307,14 +307,14 @@ def test_a_desk_phone_that_is_busy_waits_for_the_other(phones):
     assert phones.kit.count("sipherd:phones_too_late") == 1
 
 
-def test_who_declines_for_all_ends_it(phones):
+def test_6xx_ends_wait_for_pushed_phone(phones):
     phones.kit.register("sip:bob@example.com", "sip:bob@192.0.2.2:5060")
     phones.sleep()
     _, desk = phones.kit.request("INVITE", "sip:bob@example.com")
     assert statuses(phones.kit.answer(desk, 603)) == [603]
 
 
-def test_the_caller_hangs_up(phones):
+def test_cancel_ends_wait_and_sends_cancel_push(phones):
     phones.sleep()
     phones.kit.request("INVITE", "sip:bob@example.com")
     assert sorted(statuses(phones.kit.hang_up())) == [200, 487]
@@ -324,7 +324,7 @@ def test_the_caller_hangs_up(phones):
 
 
 @pytest.mark.parametrize("patience", [5.0, 20.0])
-def test_a_phone_that_never_comes_is_waited_for_as_the_settings_say(phones, patience):
+def test_push_wait_uses_configured_timeout(phones, patience):
     push = PushRules((b"apns",), 604_800, patience=patience)
     phones.kit.world.worker.registrar.rules = RegistrarRules([b"example.com"], push=push)
     phones.sleep()
@@ -335,7 +335,7 @@ def test_a_phone_that_never_comes_is_waited_for_as_the_settings_say(phones, pati
     assert [each["event"] for each in phones.pushes] == ["call", "cancel"]
 
 
-def test_a_message_wakes_too_and_nothing_else(phones):
+def test_only_invite_and_message_trigger_push(phones):
     phones.sleep()
     assert phones.kit.request("MESSAGE", "sip:bob@example.com") == []
     assert [each["event"] for each in phones.pushes] == ["message"]
@@ -349,11 +349,12 @@ def test_a_message_wakes_too_and_nothing_else(phones):
         assert statuses(phones.kit.request("OPTIONS", "sip:bob@example.com")) == [480]
         phones.sleep()
     assert len(phones.pushes) == 1
-    phones.kit.world.worker.registrar.rules = RegistrarRules([b"example.com"])  # by a reload
+    # as after a reload that disables push
+    phones.kit.world.worker.registrar.rules = RegistrarRules([b"example.com"])
     assert statuses(phones.kit.request("MESSAGE", "sip:bob@example.com")) == [480]
 
 
-def test_a_phone_that_seems_awake_and_says_nothing(phones):
+def test_connected_but_unresponsive_phone_gets_push(phones):
     kit = phones.kit
     phones.goes_to_phone(kit.request("INVITE", "sip:bob@example.com"))
     kit.advance(0.9)
@@ -365,15 +366,15 @@ def test_a_phone_that_seems_awake_and_says_nothing(phones):
     assert statuses(kit.answer(invite, 486)) == [486]
 
 
-def test_a_phone_comes_by_another_connection_with_the_contact_that_it_had(phones):
+def test_phone_reconnecting_with_same_contact_gets_invite(phones):
     phones.register(port=5999)
     phones.goes_to_phone(phones.kit.request("INVITE", "sip:bob@example.com"))
     phones.register(port=5999)
     assert phones.goes_to_phone(phones.kit.advance(0.3)).message.method == "INVITE"
 
 
-def test_a_phone_that_registers_by_the_same_connection(phones):
-    """TCP has lost nothing: only at another contact it is called anew."""
+def test_register_on_same_connection_resends_only_for_new_contact(phones):
+    """TCP loses nothing, so the INVITE is sent again only if the Contact has changed."""
     phones.register(port=5999)
     phones.kit.request("INVITE", "sip:bob@example.com")
     phones.register(port=5999, connects=False)
@@ -383,13 +384,13 @@ def test_a_phone_that_registers_by_the_same_connection(phones):
     assert phones.goes_to_phone(phones.kit.advance(0.5)).message.method == "INVITE"
 
 
-def test_a_phone_that_is_silent_for_good_gets_one_push(phones):
+def test_phone_that_never_responds_gets_one_call_push(phones):
     phones.kit.request("INVITE", "sip:bob@example.com")
     assert 408 in statuses(phones.kit.advance(40))
     assert ([each["event"] for each in phones.pushes], phones.waiting) == (["call", "cancel"], 0)
 
 
-def test_who_answers_late_is_called_though_its_token_is_old(phones):
+def test_late_answer_is_accepted_although_push_token_is_invalid(phones):
     phones.kit.web.answers[PUSH_URL] = (410, b"")
     invite = phones.goes_to_phone(phones.kit.request("INVITE", "sip:bob@example.com"))
     assert statuses(phones.kit.advance(25)) == []
@@ -398,7 +399,7 @@ def test_who_answers_late_is_called_though_its_token_is_old(phones):
 
 
 @pytest.mark.parametrize("status", [200, 603])
-def test_a_phone_that_says_nothing_is_left_alone_once_another_has_answered(phones, status):
+def test_no_push_once_another_phone_has_answered_or_declined(phones, status):
     kit = phones.kit
     kit.register("sip:bob@example.com", "sip:bob@192.0.2.2:5060")
     sent = kit.request("INVITE", "sip:bob@example.com")
@@ -411,7 +412,7 @@ def test_a_phone_that_says_nothing_is_left_alone_once_another_has_answered(phone
 
 
 @pytest.mark.parametrize("rings", [False, True])
-def test_who_rings_hears_of_the_end_by_sip_alone(phones, rings):
+def test_ringing_phone_gets_no_cancel_push(phones, rings):
     kit = phones.kit
     invite = phones.goes_to_phone(kit.request("INVITE", "sip:bob@example.com"))
     kit.advance(2)
@@ -422,7 +423,7 @@ def test_who_rings_hears_of_the_end_by_sip_alone(phones, rings):
     assert [each["event"] for each in phones.pushes] == ["call", "cancel"][: 2 - rings]
 
 
-def test_who_has_refused_a_call_is_not_told_that_it_is_over(phones):
+def test_phone_that_rejected_call_gets_no_cancel_push(phones):
     invite = phones.goes_to_phone(phones.kit.request("INVITE", "sip:bob@example.com"))
     phones.kit.advance(2)
     phones.kit.answer(invite, 486)
@@ -430,8 +431,8 @@ def test_who_has_refused_a_call_is_not_told_that_it_is_over(phones):
     assert [each["event"] for each in phones.pushes] == ["call"]
 
 
-def test_nobody_is_woken_for_what_is_over(phones):
-    """The caller has hung up, or another phone has the message."""
+def test_no_push_for_finished_request(phones):
+    """The caller has cancelled, or another phone has accepted the MESSAGE."""
     kit = phones.kit
     invite = phones.goes_to_phone(kit.request("INVITE", "sip:bob@example.com"))
     kit.hang_up()
@@ -443,12 +444,12 @@ def test_nobody_is_woken_for_what_is_over(phones):
     assert phones.pushes == []
 
 
-def test_what_wakes_nobody_is_not_sent_again_when_a_flow_has_failed(phones):
+def test_non_push_method_is_not_retried_after_430(phones):
     sent = phones.goes_to_phone(phones.kit.request("INFO", "sip:bob@example.com"))
     assert [each.line for each in phones.kit.answer(sent, 430)] == ["430 Answer"]
 
 
-def test_a_connection_that_is_found_closed(phones):
+def test_send_failure_on_closed_connection_triggers_push(phones):
     phones.kit.world.unreachable.add(phones.way)
     assert statuses(phones.kit.request("INVITE", "sip:bob@example.com")) == [100]
     assert [each["event"] for each in phones.pushes] == ["call"]
@@ -457,7 +458,7 @@ def test_a_connection_that_is_found_closed(phones):
 
 
 @pytest.mark.parametrize("sleeps", [True, False])
-def test_a_phone_that_is_woken_has_its_share_of_the_breadth(phones, sleeps):
+def test_woken_phone_gets_its_share_of_max_breadth(phones, sleeps):
     phones.kit.register("sip:bob@example.com", "sip:bob@192.0.2.2:5060")
     phones.sleep() if sleeps else phones.kit.world.unreachable.add(phones.way)
     phones.kit.request("INVITE", "sip:bob@example.com", headers={"Max-Breadth": "8"})
@@ -469,9 +470,7 @@ def test_a_phone_that_is_woken_has_its_share_of_the_breadth(phones, sleeps):
     ("status", "heard", "refused", "waiting"),
     [(410, [100, 480, 480], 1, 0), (503, [100, 100], 2, 2)],
 )
-def test_only_a_token_that_nobody_knows_any_more_is_forgotten(
-    phones, status, heard, refused, waiting
-):
+def test_push_token_is_dropped_only_after_410(phones, status, heard, refused, waiting):
     phones.sleep()
     phones.kit.web.answers[PUSH_URL] = (status, b"")
     sent = [one for _ in "12" for one in phones.kit.request("INVITE", "sip:bob@example.com")]
@@ -480,8 +479,8 @@ def test_only_a_token_that_nobody_knows_any_more_is_forgotten(
 
 
 @pytest.mark.parametrize("comes", [False, True])
-def test_the_push_service_may_take_its_time(phones, comes):
-    """It is not waited for, and what it says of the token counts unless the phone has come."""
+def test_slow_push_service_does_not_block_call(phones, comes):
+    """Its verdict on the token applies later, unless the phone has registered in the meantime."""
     phones.sleep()
     asked: list[tuple[HttpLookup, Any]] = []
 
@@ -504,8 +503,8 @@ def test_the_push_service_may_take_its_time(phones, comes):
     assert len(asked) == 1 + comes
 
 
-def test_a_phone_that_comes_back_to_the_same_place_hears_at_once(phones):
-    """By UDP: the next repetition would be seconds away."""
+def test_invite_is_resent_immediately_when_udp_phone_reregisters(phones):
+    """Over UDP, the next retransmission would be seconds away."""
     kit, carol = phones.kit, Telephone("carol", address("192.0.2.5:5060"))
     ours = [address("192.0.2.100:5060"), address("192.0.2.100:5070")]
     kit.world.worker.identity = Identity(ours, (b"example.com",))
@@ -519,8 +518,8 @@ def test_a_phone_that_comes_back_to_the_same_place_hears_at_once(phones):
     assert kit.advance(1) == []
 
 
-def test_a_caller_hears_at_once_that_somebody_has_to_wake_up(phones):
-    """Others find his request, so he need not repeat it."""
+def test_caller_gets_100_promptly_while_waiting_for_push(phones):
+    """The request is stored for other workers, so the caller need not retransmit it."""
     phones.sleep()
     phones.kit.world.worker.trying_after = 0.2
     assert phones.kit.request("INVITE", "sip:bob@example.com") == []
@@ -528,14 +527,14 @@ def test_a_caller_hears_at_once_that_somebody_has_to_wake_up(phones):
 
 
 @pytest.mark.parametrize("token", [TOKEN, ""])
-def test_work_by_the_clock_knows_who_can_be_woken(phones, token):
+def test_server_lookup_includes_disconnected_phone_with_push_token(phones, token):
     phones.register(token=token)
     phones.sleep()
     found = Task(phones.kit.world.worker).lookup("sip:bob@example.com")
     assert len([each for each in found if b":5062" in each.uri]) == bool(token)
 
 
-def test_a_full_table_refuses(phones, monkeypatch):
+def test_full_stored_request_table_yields_480(phones, monkeypatch):
     phones.sleep()
     monkeypatch.setattr(
         phones.kit.world.worker.features.get(KeptRequests), "keep", lambda *_: False
@@ -545,7 +544,7 @@ def test_a_full_table_refuses(phones, monkeypatch):
     assert phones.kit.count("sipherd:pushes_refused") == 1
 
 
-def test_the_next_worker_goes_on(phones):
+def test_replacement_worker_resumes_waiting_call(phones):
     phones.sleep()
     kit = phones.kit
     kit.request("INVITE", "sip:bob@example.com")
@@ -562,7 +561,7 @@ def test_the_next_worker_goes_on(phones):
     assert phones.waiting == 0
 
 
-def test_the_next_worker_waits_no_longer_than_the_first_would_have(phones):
+def test_replacement_worker_keeps_original_push_deadline(phones):
     phones.sleep()
     kit = phones.kit
     kit.request("INVITE", "sip:bob@example.com")
@@ -574,8 +573,8 @@ def test_the_next_worker_waits_no_longer_than_the_first_would_have(phones):
     assert 480 in statuses(kit.advance(5.5))
 
 
-def test_who_cannot_be_reached_by_his_connection_is_not_there(tmp_path):
-    """RFC 5626 §5.3: at a 500 his caller would try another server."""
+def test_failed_flow_yields_480(tmp_path):
+    """A 500 would make the caller try another server (RFC 5626 §5.3)."""
     phones = Phones(tmp_path)
     phones.register(token="")
     phones.kit.world.unreachable |= {phones.way}
@@ -584,7 +583,7 @@ def test_who_cannot_be_reached_by_his_connection_is_not_there(tmp_path):
     assert statuses(sent)[-1] == 480
 
 
-def test_nothing_is_kept_in_a_row_that_is_locked(phones):
+def test_request_is_not_stored_while_row_is_locked(phones):
     table, world = phones.table, phones.kit.world
     table.acquire(table.hash_of(b"key") & table.stripe_mask)
     assert not world.worker.features[KeptRequests].keep(

@@ -1,4 +1,4 @@
-"""Which requests to watch somebody end here, whose they are, and for whom there is no room."""
+"""Tests for SUBSCRIBE handling: which are served locally, authorization and limits."""
 
 from __future__ import annotations
 
@@ -27,19 +27,19 @@ def office(tmp_path) -> Office:
         ("sip:102@example.com", "Event: dialog", 200),
         ("sip:1@example.com", "Event: presence", 200),
         ("sip:102@example.com", "Event: message-summary", 489),
-        ("sip:example.com", "Event: dialog", 489),  # nobody is named
+        ("sip:example.com", "Event: dialog", 489),  # no user part
         ("sip:102@example.com", "Event: dialog|Route: <sip:192.0.2.66;lr>", 403),
-        ("sip:102@192.0.2.66", "Event: dialog", 0),  # somebody else's user: it goes there
+        ("sip:102@192.0.2.66", "Event: dialog", 0),  # a foreign user: the request is forwarded
     ],
 )
-def test_what_is_about_our_users(office, uri, lines, status):
+def test_only_subscribe_for_local_user_is_served(office, uri, lines, status):
     phone = office.phones["101"]
     answers = office.send(phone, phone.request("SUBSCRIBE", uri, headers=lines))
     assert [each.status for each in answers] == ([status] if status else [])
 
 
-def test_a_subscribe_within_a_call_goes_to_the_other_side(tmp_path):
-    """Though that names itself by our domain."""
+def test_subscribe_in_call_dialog_is_forwarded(tmp_path):
+    """This applies even if the other party's Contact uses the local domain."""
     office = Office(tmp_path, "101", "102", names={b"example.com": (address("192.0.2.2:5060"),)})
     caller, callee = office.phones.values()
     office.send(caller, caller.request("INVITE", "sip:102@example.com"))
@@ -49,8 +49,8 @@ def test_a_subscribe_within_a_call_goes_to_the_other_side(tmp_path):
     assert callee.received[-1].method == "SUBSCRIBE"
 
 
-def test_telephones_with_one_private_address_do_not_take_each_other_s_place(office):
-    """Each stands behind a router of its own, as every other one at 192.168.1.2."""
+def test_watchers_with_same_private_contact_do_not_replace_each_other(office):
+    """Each phone is behind its own NAT router, at the common address 192.168.1.2."""
     home = office.phones["home"] = DeskPhone("101", "198.51.100.9:5060")
     for name in ("101", "home"):
         private = {"contact": "sip:101@192.168.1.2:5060", "call_id": name}
@@ -60,7 +60,7 @@ def test_telephones_with_one_private_address_do_not_take_each_other_s_place(offi
     assert office.subscribe("101", "102").status == 200, "it is still known"
 
 
-def test_a_lamp_is_told_by_the_listener_that_its_phone_knows(tmp_path):
+def test_notify_is_sent_from_listener_of_subscribe(tmp_path):
     listeners = ("192.0.2.100:5060", "192.0.2.100:5070")
     office = Office(tmp_path, "101", "102", listeners=listeners)
     phone = office.phones["101"]
@@ -75,8 +75,8 @@ def test_a_lamp_is_told_by_the_listener_that_its_phone_knows(tmp_path):
 @pytest.mark.parametrize(
     "who", ["eve@x.example", "anonymous@anonymous.invalid", "101@192.0.2.100:9"]
 )
-def test_who_is_no_colleague_may_not_watch(office, who):
-    """Nor who names our address with another port: nobody asks him for a password."""
+def test_watcher_from_other_domain_gets_403(office, who):
+    """A From with the server's address but another port also fails: it is never challenged."""
     assert office.subscribe("101", "102", **{"from": f"<sip:{who}>;tag=1"}).status == 403
 
 
@@ -85,11 +85,11 @@ def test_who_is_no_colleague_may_not_watch(office, who):
     [("00060", b"60"), ("3601", b"3600"), ("soon", b"3600"), ("0", b"0"), ("9" * 5_000, b"3600")],
     ids=lambda value: value[:5],
 )
-def test_for_how_long_somebody_watches(office, asked, seconds):
+def test_subscription_expires_is_capped_or_defaulted(office, asked, seconds):
     assert office.subscribe("101", "102", expires=asked).named(b"Expires") == [seconds]
 
 
-def test_what_is_repeated_or_late_changes_nothing(office):
+def test_retransmitted_or_late_subscribe_changes_nothing(office):
     phone, subscriptions = office.phones["101"], office.world.worker.dialogs.subscriptions
     began = office.world.worker.wall
     for expires in (60, 100, 0):
@@ -101,7 +101,7 @@ def test_what_is_repeated_or_late_changes_nothing(office):
     assert (watcher.methods, watcher.expires) == (began, began + 10)
 
 
-def test_a_restarted_telephone_may_get_another_port_from_its_router(office):
+def test_restarted_phone_with_new_nat_port_replaces_its_subscription(office):
     for port in (4_000, 4_001):
         office.phones["home"] = DeskPhone("101", f"198.51.100.9:{port}")
         office.subscribe("home", "102", contact="sip:101@192.168.1.2", call_id=f"w{port}")
@@ -109,19 +109,20 @@ def test_a_restarted_telephone_may_get_another_port_from_its_router(office):
     assert [each.call_id for each in watchers if not each.silent] == [b"w4001"]
 
 
-def test_the_domain_of_who_is_watched_stands_in_to_or_else_in_the_request_uri(tmp_path):
+def test_watched_domain_comes_from_to_or_else_request_uri(tmp_path):
     office = Office(tmp_path, "101", domains=(b"one.example", b"example.com"), use_domain=True)
     phone = office.phones["101"]
     assert [office.subscribe("101", "102").status for _ in range(2)] == [200, 200]
     asked = {"to": "<sip:103@elsewhere.example>", "headers": "Event: dialog"}
     office.send(phone, phone.request("SUBSCRIBE", "sip:103@example.com", **asked))
     assert len(office.world.worker.dialogs.subscriptions.of(b"103@example.com")) == 1
-    asked["from"] = "<sip:101@one.example>;tag=1"  # our address stands for the first domain
+    # the server's address stands for the first domain
+    asked["from"] = "<sip:101@one.example>;tag=1"
     office.send(phone, phone.request("SUBSCRIBE", "sip:103@192.0.2.100", **asked))
     assert len(office.world.worker.dialogs.subscriptions.of(b"103@one.example")) == 1
 
 
-def test_who_watches_too_many_gets_no_more(office):
+def test_watcher_over_subscription_limit_gets_503(office):
     assert office.subscribe("101", "102").status == 200
     office.notifying.hear(listed([(b"", b"101@example.com")]))
     answer = office.subscribe("101", "103")
@@ -138,8 +139,8 @@ def test_who_watches_too_many_gets_no_more(office):
 
 
 @pytest.mark.parametrize("apart", [True, False])
-def test_whose_lamps_somebody_sees(tmp_path, apart):
-    """Those of his own domain, and of all where a name means the same user in each."""
+def test_which_domains_a_user_may_watch(tmp_path, apart):
+    """A user may watch the own domain, or all local domains if `use_domain` is off."""
     world = World(tmp_path, domains=(b"one.example", b"two.example"), use_domain=apart)
     found = [
         is_colleague(world.worker, parse_uri(b"sip:101@" + host), b"one.example")
@@ -148,7 +149,7 @@ def test_whose_lamps_somebody_sees(tmp_path, apart):
     assert found == [True, not apart, False]
 
 
-def test_a_lamp_is_told_by_the_connection_that_its_phone_has_now(tmp_path):
+def test_notify_uses_current_connection_of_phone(tmp_path):
     office = Office(tmp_path, "101", "102", streams=("tcp:192.0.2.100:5060",))
     flow, phone = Flow(tmp_path), office.phones["101"]
     flow._world, flow.phones = office.world, office.phones
@@ -160,7 +161,7 @@ def test_a_lamp_is_told_by_the_connection_that_its_phone_has_now(tmp_path):
     assert watcher.socket == b"192.0.2.100:5060;transport=tcp"
 
 
-def test_a_busy_lock_refuses_a_lamp_for_a_while(office):
+def test_subscribe_gets_503_while_lock_is_busy(office):
     table = office.world.watchers
     hash32 = table.hash_of(b"102@example.com")
     table.acquire(hash32 & table.stripe_mask)
@@ -169,8 +170,8 @@ def test_a_busy_lock_refuses_a_lamp_for_a_while(office):
     assert (refusal.status, refusal.named(b"Retry-After")) == (503, [b"60"])
 
 
-def test_a_turn_of_the_notifier_is_short(office, monkeypatch):
-    """So it beats, and hears of changes, however many are to be told."""
+def test_notifier_iteration_does_limited_work(office, monkeypatch):
+    """The notifier must keep its heartbeat and read changes, however many NOTIFYs are due."""
     monkeypatch.setattr(notifier, "AT_ONCE", 1)
     monkeypatch.setattr(notifier, "ASKED", 1)
     watcher = office.phones["101"]
@@ -191,8 +192,8 @@ def test_a_turn_of_the_notifier_is_short(office, monkeypatch):
         assert (len(watcher.notified) - told, len(asked)) == (number, number)
 
 
-def test_a_refresh_keeps_the_tag_and_the_proxies_of_a_subscription(office):
-    """A SUBSCRIBE that begins anew under the same name brings its own."""
+def test_refresh_keeps_to_tag_and_route_set(office):
+    """A new initial SUBSCRIBE with the same identifiers brings its own tag and route set."""
     phone, subscriptions = office.phones["101"], office.world.worker.dialogs.subscriptions
     names = {"call_id": "lamp", "from": "<sip:101@example.com>;tag=1"}
     for route in ("<sip:192.0.2.1;lr>", "<sip:192.0.2.7;lr>"):
@@ -204,8 +205,8 @@ def test_a_refresh_keeps_the_tag_and_the_proxies_of_a_subscription(office):
         assert (watcher.path, watcher.silent) == (route.encode(), False)
 
 
-def test_a_lamp_is_told_with_the_id_and_the_name_that_it_has_chosen(office):
-    """RFC 6665 §8.2.1. A proxy has put the user behind that name into the Request-URI."""
+def test_notify_uses_event_id_and_to_uri_of_subscribe(office):
+    """A proxy has rewritten the Request-URI to the user behind that To URI (RFC 6665 §8.2.1)."""
     taken = office.subscribe("101", "102", event="presence;id=7", to="<sip:boss@example.com>")
     assert taken.named(b"Contact") == [b"<sip:102@192.0.2.100:5060>"]
     office.turn(1)
@@ -213,8 +214,8 @@ def test_a_lamp_is_told_with_the_id_and_the_name_that_it_has_chosen(office):
     assert (told.named(b"Event"), told.from_uri) == ([b"presence;id=7"], b"sip:boss@example.com")
 
 
-def test_whom_the_database_does_not_know_exists_while_he_is_registered(office, tmp_path):
-    """And everybody does while it gives no answer."""
+def test_registered_user_unknown_to_database_can_be_watched(office, tmp_path):
+    """While the database does not respond, every user is assumed to exist."""
 
     class Failing(Users):
         def ask(self, kind, fields, pending) -> None:

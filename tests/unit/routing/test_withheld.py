@@ -1,4 +1,4 @@
-"""Who is told within a call who somebody is that wants to stay unknown."""
+"""Tests for caller and callee privacy: which peers receive a withheld identity."""
 
 from __future__ import annotations
 
@@ -20,7 +20,9 @@ CARRIER = "198.51.100.50:5060"
 
 @pytest.mark.parametrize(("status", "dies"), [(200, False), (486, False), (200, True)])
 @pytest.mark.parametrize("trusted", ["", "address", "gateway"])
-def test_whom_the_operator_trusts_is_told(trusted: str, status: int, dies: bool) -> None:
+def test_withheld_identity_is_sent_only_to_trusted_peers(
+    trusted: str, status: int, dies: bool
+) -> None:
     carriers = {"north": {"uri": f"sip:{CARRIER}"}} if trusted == "gateway" else {}
     kit = PolicyKit(EXAMPLES.parent / "routing.py", gateways={"carriers": {"members": carriers}})
     kit.register("sip:bob@example.com", "sip:bob@192.0.2.2:5060")
@@ -41,7 +43,7 @@ def test_whom_the_operator_trusts_is_told(trusted: str, status: int, dies: bool)
 
 
 @pytest.mark.parametrize("handler", ["", "def on_reply(request, reply):\n    pass\n"])
-def test_nor_does_a_challenge_tell_that_is_merged_with_others(tmp_path: Path, handler: str) -> None:
+def test_merged_challenge_does_not_leak_withheld_identity(tmp_path: Path, handler: str) -> None:
     kit = with_policy(tmp_path, "request.relay(request.lookup())", handler)
     for host in (2, 3):
         kit.register("sip:bob@example.com", f"sip:bob@192.0.2.{host}:5060")
@@ -52,10 +54,10 @@ def test_nor_does_a_challenge_tell_that_is_merged_with_others(tmp_path: Path, ha
 
 
 @pytest.mark.parametrize(("work", "seen"), [("", "1"), ("; 1 / 0", None)])
-def test_a_policy_that_sees_answers_tells_nobody_by_that(
+def test_on_reply_does_not_leak_withheld_identity(
     tmp_path: Path, work: str, seen: str | None
 ) -> None:
-    """Nor one that fails."""
+    """This also holds if the handler raises an exception."""
     handler = f"def on_reply(request, reply):\n    reply.add_header('X-Seen', '1'){work}\n"
     kit = with_policy(tmp_path, "request.relay(request.lookup())", handler)
     kit.register("sip:bob@example.com", "sip:bob@192.0.2.2:5060")
@@ -69,7 +71,7 @@ def test_a_policy_that_sees_answers_tells_nobody_by_that(
     ("trusted", "privacy", "told"),
     [(False, "id", False), (True, "id", True), (False, "none", True)],
 )
-def test_within_a_call_as_well(trusted: bool, privacy: str, told: bool) -> None:
+def test_privacy_applies_to_in_dialog_requests(trusted: bool, privacy: str, told: bool) -> None:
     kit = PolicyKit(EXAMPLES.parent / "routing.py")
     kit.register("sip:bob@example.com", "sip:bob@192.0.2.2:5060")
     if trusted:
@@ -97,7 +99,7 @@ def test_within_a_call_as_well(trusted: bool, privacy: str, told: bool) -> None:
         (';privacy="name"', False),
     ],
 )
-def test_remote_party_id_says_itself_whether_it_is_withheld(privacy: str, told: bool) -> None:
+def test_remote_party_id_is_withheld_by_its_privacy_parameter(privacy: str, told: bool) -> None:
     kit = PolicyKit(EXAMPLES.parent / "routing.py")
     kit.register("sip:bob@example.com", "sip:bob@192.0.2.2:5060")
     kit.add_address(1, "198.51.100.50")
@@ -118,7 +120,7 @@ def test_remote_party_id_says_itself_whether_it_is_withheld(privacy: str, told: 
         ("full", False),
     ],
 )
-def test_which_wishes_withhold_a_name(privacy: str, told: bool) -> None:
+def test_which_privacy_values_withhold_identity(privacy: str, told: bool) -> None:
     kit = PolicyKit(EXAMPLES.parent / "routing.py")
     kit.register("sip:bob@example.com", "sip:bob@192.0.2.2:5060")
     kit.add_address(1, "198.51.100.50")
@@ -128,7 +130,7 @@ def test_which_wishes_withhold_a_name(privacy: str, told: bool) -> None:
 
 
 @pytest.mark.parametrize("line", ["'Privacy', 'id'", f"'{WHO[2]}', '<sip:1@a>;privacy=full'"])
-def test_a_policy_may_withhold_a_name_and_nothing_else(tmp_path: Path, line: str) -> None:
+def test_privacy_added_by_policy_strips_only_identity_headers(tmp_path: Path, line: str) -> None:
     policy = f"""
     (phone,) = request.lookup()
     request.add_header("X-New", "1")
@@ -147,26 +149,26 @@ def test_a_policy_may_withhold_a_name_and_nothing_else(tmp_path: Path, line: str
     assert server.header(WHO[0]) == "<tel:+4930>", "whom the policy trusts with it"
 
 
-def test_who_gets_a_new_call_is_for_the_policy_to_trust(tmp_path: Path) -> None:
+def test_identity_is_kept_for_initial_request_to_non_phone_target(tmp_path: Path) -> None:
     kit = with_policy(tmp_path, "request.relay()")
     *_, invite = kit.request("INVITE", "sip:bob@192.0.2.50", headers=HIDDEN)
     assert invite.header("P-Asserted-Identity") == "<tel:+4930>"
 
 
 @pytest.mark.parametrize("user", ["Anonymous@", "restricted@", "unavailable@", "unknown@", ""])
-def test_numbers_that_are_nobodys(user: str) -> None:
+def test_anonymous_uris_are_recognised(user: str) -> None:
     assert is_nobody(parse_uri(f"sip:{user}example.com".encode()))
     assert not is_nobody(parse_uri(b"sip:alice@example.com"))
     assert is_nobody(parse_uri(b"sip:alice@anonymous.invalid"))
 
 
-def test_the_realm_of_who_is_nobody_is_that_of_the_first_credentials_we_can_read() -> None:
+def test_anonymous_caller_realm_comes_from_first_parsable_credentials() -> None:
     digest = 'Digest username="a", realm="r", nonce="n", uri="sip:x", response="' + "0" * 32 + '"'
     lines = "|".join(f"Proxy-Authorization: {each}" for each in ("Bearer x", digest))
     assert realm_shown(request(headers=lines)) == b"r"
 
 
-def test_a_policy_may_say_within_a_call_that_nothing_is_withheld(tmp_path: Path) -> None:
+def test_policy_may_remove_privacy_from_in_dialog_request(tmp_path: Path) -> None:
     kit = with_policy(tmp_path, "request.remove_header('Privacy'); request.relay()")
     lines = "Privacy: id|P-Asserted-Identity: <tel:+4930>"
     (sent,) = kit.receive(request("INFO", headers=lines, to_tag="b").data)

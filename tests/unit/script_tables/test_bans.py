@@ -1,4 +1,4 @@
-"""What a node makes of an address that another one has banned."""
+"""Applying IP bans replicated from another node."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from proxy.shm.sources import Sources
 WALL, NOW = 1_700_000_000_000, 50_000
 
 
-def test_a_ban_holds_for_its_time_until_it_is_lifted_and_for_nobody_trusted():
+def test_ban_lasts_until_expiry_or_lifting_and_skips_trusted_sources():
     sources = Sources.create(None, 16, unit=1_000, density=3, seed=7)
     banned = Record(parts=(Part((4, 2), 1, WALL + 9, 1), Part((5, 1), 1, WALL + 60_000, 1)))
     lifted = banned.removed((6, 1), WALL)
@@ -27,7 +27,7 @@ def test_a_ban_holds_for_its_time_until_it_is_lifted_and_for_nobody_trusted():
     assert sources.banned(NOW) == []
 
 
-def test_a_ban_takes_the_place_of_the_one_that_ends_soonest():
+def test_ban_evicts_the_one_that_expires_first():
     sources = Sources.create(None, 16, unit=1_000, density=3, seed=7)
     for number, lasts_ms in enumerate((60_000, *range(1_000, 1_100))):
         record = Record(parts=(Part((4, 2), 1, WALL + lasts_ms, 1),))

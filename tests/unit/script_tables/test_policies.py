@@ -1,4 +1,4 @@
-"""Tables and bans of a policy, without a server."""
+"""Policy tables and bans, tested without a server."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def test_a_policy_counts_and_bans(tmp_path, settings):
     assert kit.request("OPTIONS", "sip:1@example.com")[-1].line[:3] == "486"
 
 
-def test_what_is_not_declared(tmp_path):
+def test_undeclared_table_causes_a_500(tmp_path):
     (tmp_path / "policy.py").write_text(SCRIPT)
     (tmp_path / "sipherd.toml").write_text('[routing]\nscript = "policy.py"\n')
     kit = PolicyKit(settings=tmp_path / "sipherd.toml")

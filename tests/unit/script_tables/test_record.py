@@ -1,4 +1,4 @@
-"""Records of tables: nodes that count at once lose nothing, in whatever order they hear of it."""
+"""Policy table records: concurrent increments on several nodes merge in any order."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def counted(record: Record, node: int, by: int = 1, at_ms: int = NOW) -> Record:
     return record.increased(by, at_ms + 1_000, mark(at_ms, node), at_ms)
 
 
-def test_two_nodes_that_count_at_once():
+def test_concurrent_increments_on_two_nodes_add_up():
     one = counted(counted(Record(), 1), 1, at_ms=NOW + 1)
     two = counted(Record(), 2, by=40)
     assert one.merged(two) == two.merged(one)
@@ -36,7 +36,7 @@ def test_two_nodes_that_count_at_once():
     both = counted(one.merged(two), 2, at_ms=NOW + 500)
     assert both.merged(one).value(NOW + 500) == 43
     assert both.value(NOW + 999) == 43
-    assert both.value(NOW + 1_001) is None  # its life has not begun anew
+    assert both.value(NOW + 1_001) is None  # the increment did not extend its lifetime
     third = counted(one, 3, at_ms=NOW + 500)
     assert (third.value(NOW + 999), third.value(NOW + 1_001)) == (3, None)
     late = counted(Record(), 2, by=40, at_ms=NOW + 500)
@@ -44,21 +44,21 @@ def test_two_nodes_that_count_at_once():
     assert third.merged(counted(one, 1, at_ms=NOW + 600)).value(NOW + 600) == 4
 
 
-def test_a_count_that_goes_down_is_as_new_as_one_that_rises():
+def test_decrement_wins_over_the_earlier_higher_count():
     more = counted(Record(), 1, by=5)
     less = counted(more, 1, by=-2)
     assert less.merged(more) == more.merged(less) == less
     assert less.value(NOW) == 3
 
 
-def test_a_node_that_has_lost_its_tables_goes_on_counting():
+def test_node_that_lost_its_tables_continues_counting():
     before = counted(counted(Record(), 1), 1, at_ms=NOW + 1)
     anew = counted(Record(), 1, at_ms=NOW + 5)
     assert anew.merged(before).value(NOW + 5) == 3
     assert counted(anew.merged(before), 1, at_ms=NOW + 6).value(NOW + 6) == 4
 
 
-def test_what_is_set_or_removed_ends_what_was_before_and_not_what_comes():
+def test_set_or_remove_overrides_earlier_but_not_later_increments():
     old = counted(Record(), 2, by=7)
     for new, value in (
         (old.set(b"text", NOW + 900, mark(NOW + 1, 1), NOW + 1), b"text"),
@@ -67,26 +67,26 @@ def test_what_is_set_or_removed_ends_what_was_before_and_not_what_comes():
     ):
         assert new.merged(old) == old.merged(new) == new
         assert new.value(NOW + 2) == value
-        assert new.ends_ms == NOW + 1_000  # as long as what it has replaced could come back
+        assert new.ends_ms == NOW + 1_000  # kept for as long as the replaced value could return
     later = counted(old.removed(mark(NOW + 1, 1), NOW + 1), 2, at_ms=NOW + 2)
     assert later.merged(old).value(NOW + 2) == 1
 
 
-def test_of_numbers_that_two_nodes_set_at_once_one_holds():
+def test_one_of_two_concurrent_sets_wins():
     for before in (Record(), counted(Record(), 3, at_ms=NOW - 1)):
         one, two = (before.set(5, NOW + 900, mark(NOW, node), NOW) for node in (1, 2))
         assert one.merged(two) == two.merged(one) == two
 
 
-def test_a_text_that_is_a_number_can_be_counted_on():
+def test_numeric_string_can_be_incremented():
     record = Record().set(b"-5", FOR_EVER, mark(NOW, 1), NOW)
     assert counted(record, 2, at_ms=NOW + 1).value(NOW + 1) == -4
     with pytest.raises(ValueError, match="has a text there"):
         counted(Record().set(b"5 calls", FOR_EVER, mark(NOW, 1), NOW), 2, at_ms=NOW + 1)
 
 
-def test_what_a_change_leaves_of_a_record():
-    """What ran out, or was said before, comes back from no other node."""
+def test_change_discards_expired_and_replaced_parts():
+    """No other node can bring back an expired or replaced part."""
     over, live = Part(mark(NOW - 9, 2), 1, NOW, 7), Part(mark(NOW - 8, 3), 1, NOW + 9, 8)
     record, now = Record((5, 1), 50, (over, live)), mark(NOW, 1)
     own = Part(now, 1, NOW + 9, 2)
@@ -98,7 +98,7 @@ def test_what_a_change_leaves_of_a_record():
     assert changed.merged(record) == record.merged(changed) == changed
 
 
-def test_each_part_counts_for_what_has_to_be_remembered():
+def test_record_lifetime_covers_all_of_its_parts():
     ends = NOW - 1, NOW, NOW + 5, NOW + 9, NOW + 7
     parts = tuple(Part(mark(NOW - 9, node), 1, end, 1) for node, end in enumerate(ends, 1))
     record = Record(parts=parts)
@@ -106,8 +106,8 @@ def test_each_part_counts_for_what_has_to_be_remembered():
     assert counted(record, 9).cut == parts[1].begun, "the last of those that ran out"
 
 
-def test_of_a_text_and_numbers_the_last_said_holds():
-    """A node that had not heard of the one has said the other."""
+def test_latest_of_a_string_and_numbers_wins():
+    """One node wrote a number without having seen the string, or the reverse."""
     text, early, late, own = (
         Part(mark(NOW - 9, 1), 1, NOW + 9, b"x"),
         Part(mark(NOW - 8, 1), 1, NOW + 5, 2),
@@ -123,7 +123,7 @@ def test_of_a_text_and_numbers_the_last_said_holds():
 
 
 def test_nodes_agree_on_any_two_states_of_a_part():
-    states = [(1, NOW, b"x"), (1, NOW, 7), (1, NOW + 1, 6), (70_000, NOW, 5)]  # the later holds
+    states = [(1, NOW, b"x"), (1, NOW, 7), (1, NOW + 1, 6), (70_000, NOW, 5)]  # later entries win
     bodies = [encode(Record(parts=(Part(mark(NOW, 1), *state),))) for state in states]
     for before, after in pairwise(bodies):
         assert CODEC.merge(before, after) == CODEC.merge(after, before) == after
@@ -131,7 +131,7 @@ def test_nodes_agree_on_any_two_states_of_a_part():
     assert not any(CODEC.sound(body[:-1]) for body in bodies)
 
 
-def test_of_too_many_nodes_that_count_the_last_are_known():
+def test_only_the_newest_parts_are_kept_when_too_many_nodes_count():
     parts = tuple(Part(mark(NOW, node), 1, NOW, 1) for node in range(1, SCRIPT_PARTS + 2))
     many, last = Record(parts=parts[:-1]), Record(parts=parts[-1:])
     assert many.merged(last).parts == last.merged(many).parts == parts[1:]
@@ -150,7 +150,7 @@ changes = st.lists(
 
 
 @given(changes)
-def test_nodes_agree_in_the_end(steps):
+def test_nodes_converge(steps):
     nodes, now = [Record(), Record(), Record()], NOW
     for what, node, other, passes_ms in steps:
         now += passes_ms
@@ -184,7 +184,7 @@ def test_a_record_is_kept_until_the_clocks_of_all_nodes_have_passed_its_end():
         assert [CODEC.prune(gone, 1, NOW // 1_000, 0, known) is gone for known in (7, 8)] == stays
 
 
-def test_what_is_removed_is_compared_apart_from_what_is_there():
+def test_live_and_removed_records_have_separate_stamps():
     CODEC.look(encode(there := counted(Record(), 1)))
     assert CODEC.live
     assert not CODEC.dead
@@ -196,7 +196,7 @@ def test_what_is_removed_is_compared_apart_from_what_is_there():
     assert CODEC.newest(encode(there)) == mark(NOW, 1)[0]
 
 
-def test_what_no_node_can_have_written_is_refused():
+def test_impossible_records_are_rejected():
     one, two = Part(mark(NOW, 1), 1, 5, b"x"), Part(mark(NOW, 2), 1, 5, b"x" * SCRIPT_VALUE_BYTES)
     assert decode(encode(Record((0, 0), 9, (one, two)))).parts == (one, two)
     for parts in (
@@ -208,11 +208,11 @@ def test_what_no_node_can_have_written_is_refused():
         with pytest.raises(CorruptRecord):
             decode(encode(Record((0, 0), 9, parts)))
     with pytest.raises(CorruptRecord):
-        decode(encode(Record(mark(NOW, 1), 9, (one,))))  # it had been cut off
+        decode(encode(Record(mark(NOW, 1), 9, (one,))))  # a part older than the record's cut-off
 
 
 @given(st.binary(max_size=80))
-def test_nothing_that_a_peer_sends_is_more_than_refused(body):
+def test_random_bytes_are_either_valid_or_rejected(body):
     if CODEC.sound(body):
         CODEC.look(body)
         assert CODEC.merge(body, body) is body

@@ -1,4 +1,4 @@
-"""Tables as policies use them, in a real shared file."""
+"""The policy table API, on a real shared-memory file."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from proxy.versions.hlc import HybridClock
 
 
 class Bench:
-    """One table, the clock in your hand."""
+    """A policy table with a manually advanced clock."""
 
     def __init__(self, folder: Path, capacity: int = 100, seconds: int = 60) -> None:
         self.now_ms = 1_700_000_000_000
@@ -36,7 +36,7 @@ def bench(tmp_path: Path) -> Bench:
     return Bench(tmp_path)
 
 
-def test_what_is_kept(bench):
+def test_get_set_setdefault_and_increment(bench):
     table = bench.table
     assert table.get("a") is None
     assert table.get("a", 0) == 0
@@ -57,7 +57,7 @@ def test_what_is_kept(bench):
     assert table.increment("b") == 1
 
 
-def test_how_long(bench):
+def test_entry_lifetimes(bench):
     table = bench.table
     table.set("ever", 1, seconds=0)
     table.set("brief", 1, seconds=0.0001)
@@ -79,18 +79,18 @@ def test_how_long(bench):
     assert bench.sweep() == 1
     assert (bench.records.units, bench.records.expires_at(b"x\0ever")) == (1, FOR_EVER)
     table.remove("ever")
-    assert bench.records.units == 0  # though a record says so
+    assert bench.records.units == 0  # although a record still exists
     assert bench.records.expires_at(b"x\0ever") == bench.now_ms + 600_000, "and is asked about then"
     assert table.increment("usual") == 1
     table.set("replaced", 1, seconds=0)
     table.set("replaced", 1, seconds=5)
     bench.now_ms += 700_000
-    assert bench.sweep() == 2  # other nodes may not know it yet
+    assert bench.sweep() == 2  # other nodes may not have the removal yet
     sweep(bench.records, (1, 0, 2**64 - 1), bench.now_ms, lambda: None)
     assert bench.records.count == 0
 
 
-def test_a_number_that_was_written_as_a_text_keeps_its_end(bench):
+def test_incrementing_a_numeric_string_keeps_its_expiry(bench):
     bench.table.set("a", "5", seconds=10)
     assert bench.table.increment("a") == 6
     assert bench.table.look("a") == (6, bench.now_ms + 10_000)
@@ -101,13 +101,13 @@ def test_a_number_that_was_written_as_a_text_keeps_its_end(bench):
     assert bench.table.look("b") == (b"last", bench.now_ms + 7)
 
 
-def test_a_number_stays_for_as_long_as_its_longest_part(bench):
+def test_number_lives_as_long_as_its_longest_lived_part(bench):
     parts = Part((1, 2), 1, FOR_EVER, 4), Part((2, 3), 1, bench.now_ms, 5)
     assert commit(bench.records, b"x\0a", 0, encode(Record(parts=parts)), bench.counters)
     assert (bench.table.setdefault("a", 0), bench.records.expires_at(b"x\0a")) == (4, FOR_EVER)
 
 
-def test_who_changes_something_is_asked_before(bench):
+def test_hook_runs_before_each_write(bench):
     asked = []
     table = bench.table.used_by(lambda: asked.append(bench.table.get("a")))
     table.set("a", 1)
@@ -116,7 +116,7 @@ def test_who_changes_something_is_asked_before(bench):
     assert asked == [None, 1]
 
 
-def test_a_number_has_a_bound_however_it_grows(bench):
+def test_numbers_are_limited_to_62_bits(bench):
     for sign in (1, -1):
         bench.table.set("a", sign * (2**62 - 1))
         bench.table.increment("a", sign)
@@ -128,7 +128,7 @@ def test_a_number_has_a_bound_however_it_grows(bench):
         bench.table.increment("a", 2**62)
 
 
-def test_what_is_said_last_holds_though_our_clock_is_behind(bench):
+def test_latest_write_wins_even_if_the_local_clock_is_behind(bench):
     theirs = Record().set(b"theirs", FOR_EVER, (bench.now_ms + 5_000 << 16, 2), bench.now_ms)
     assert bench.records.commit(b"x\0a", 0, encode(theirs), FOR_EVER, 1)
     bench.table.set("a", "ours")
@@ -136,10 +136,10 @@ def test_what_is_said_last_holds_though_our_clock_is_behind(bench):
     assert ours.merged(theirs).value(bench.now_ms) == b"ours"
 
 
-def test_who_finds_a_record_changed_meanwhile_begins_anew(bench):
+def test_write_is_retried_after_a_concurrent_change(bench):
     others = [bench.table] * 9
 
-    def now_ms() -> int:  # each look at the clock takes so long that somebody else counts
+    def now_ms() -> int:  # another writer increments during each clock read
         return others.pop().increment("a") and bench.now_ms if others else bench.now_ms
 
     ours = ScriptTable("x", bench.records, 60, Writer(2, HybridClock(), now_ms, bench.counters))
@@ -148,7 +148,7 @@ def test_who_finds_a_record_changed_meanwhile_begins_anew(bench):
     assert {part.begun[1]: part.value for part in parts} == {1: 9, 2: 1}, "each node in its own"
 
 
-def test_a_change_that_a_lock_costs_is_counted(bench):
+def test_write_lost_to_a_lock_timeout_is_counted(bench):
     records = bench.records
     hashed = records.hash_of(b"x\0a")
     records.acquire(hashed & records.stripe_mask)
@@ -157,7 +157,7 @@ def test_a_change_that_a_lock_costs_is_counted(bench):
     assert (bench.table.get("a"), bench.counters.get(ids.LOCK_TIMEOUTS)) == (None, 1)
 
 
-def test_a_damaged_record_goes(bench):
+def test_corrupt_record_is_swept(bench):
     bench.table.set("whole", 1)
     bench.records.commit(b"x\0torn", 0, b"\xff" * 40, bench.now_ms - 1, 1)
     assert bench.table.get("torn") is None
@@ -167,7 +167,7 @@ def test_a_damaged_record_goes(bench):
     assert bench.records.count == 0
 
 
-def test_what_ran_out_stays_as_long_as_a_peer_may_be_late(bench):
+def test_expired_entry_is_kept_for_the_peer_grace_period(bench):
     bench.table.set("a", 1, seconds=10)
     bench.now_ms += 39_000
     sweep(bench.records, (1, 30, 2**64 - 1), bench.now_ms, lambda: None)
@@ -177,7 +177,7 @@ def test_what_ran_out_stays_as_long_as_a_peer_may_be_late(bench):
     assert bench.records.count == 0
 
 
-def test_what_is_set_anew_while_it_is_swept_stays(bench):
+def test_entry_set_during_the_sweep_is_kept(bench):
     class Overtaken(ScriptRecords):
         def snapshot(self, key: bytes) -> tuple[bytes | None, int]:
             found = super().snapshot(key)
@@ -190,7 +190,7 @@ def test_what_is_set_anew_while_it_is_swept_stays(bench):
     assert bench.table.get("a") == 2
 
 
-def test_a_long_sweep_lets_others_have_their_turn(tmp_path):
+def test_long_sweep_yields_to_other_work(tmp_path):
     bench, left = Bench(tmp_path, capacity=200), []
     for number in range(200):
         bench.table.set(str(number), 1)
@@ -198,7 +198,7 @@ def test_a_long_sweep_lets_others_have_their_turn(tmp_path):
     assert (len(left) > 2, left[-1]) == (True, 0)
 
 
-def test_a_full_table_forgets_what_ends_soonest(tmp_path):
+def test_full_table_evicts_the_entry_that_expires_first(tmp_path):
     bench = Bench(tmp_path, capacity=8)
     for number in range(8):
         bench.table.set(str(number), number, seconds=10 + number)
@@ -209,7 +209,7 @@ def test_a_full_table_forgets_what_ends_soonest(tmp_path):
     assert bench.table.get("new") == 1
 
 
-def test_room_is_made_behind_a_key_or_else_from_the_beginning(bench):
+def test_eviction_searches_after_the_key_and_then_from_the_start(bench):
     records, names = bench.records, [b"%d" % number for number in range(2_000)]
     keys = {records.hash_of(name) & records.bucket_mask: name for name in names}
     ends = {10: 2, 20: 1, 40: 9, 50: 8, 60: 7}
@@ -222,9 +222,9 @@ def test_room_is_made_behind_a_key_or_else_from_the_beginning(bench):
     assert not records.make_room(keys[30])
 
 
-def test_what_a_table_takes(bench):
+def test_key_value_and_lifetime_limits(bench):
     table, long = bench.table, "k" * SCRIPT_KEY_BYTES
-    table.set(long + "1", 1)  # it may come from the network
+    table.set(long + "1", 1)  # keys may come from the network
     table.set(long + "2", 2)
     assert [table.get(long + "1"), table.get(long + "2"), table.get(long)] == [1, 2, None]
     digest = blake2b(f"{long}1".encode(), digest_size=16).digest()

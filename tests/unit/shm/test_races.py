@@ -1,7 +1,7 @@
-"""Two living processes at one table: each is interrupted wherever it touches shared memory.
+"""Races between two live processes, each interrupted at every shared-memory access.
 
-Deaths are in tests/shm/test_crash_points.py. Only plain Python can be stopped between two loads,
-so this needs `--pure`.
+Crashes are covered in tests/shm/test_crash_points.py. Only plain Python can be stopped between two
+loads, so these tests need `--pure`.
 """
 
 from __future__ import annotations
@@ -53,12 +53,12 @@ STORES = ("put", "add", "swap", "claim", "unlock")
 LOADS = ("equals", "copy", "unchanged")
 TIMING = Timing(limit_per_interval=True)
 NOW = 1_000
-TRUNK, ALIKE = b"trunk", b"p373"  # which want the same place
+TRUNK, ALIKE = b"trunk", b"p373"  # these hash to the same slot
 OLD, NEW, FOREIGN = b"old" * 20, b"new" * 20, b"foe" * 20
 
 
 class Interrupted:
-    """An arena whose user is interrupted before the n-th access of a kind."""
+    """An arena proxy that interrupts its user before the n-th access of a given kind."""
 
     def __init__(self, arena: Arena, kind: tuple[str, ...], moment: int) -> None:
         self.arena, self.kind, self.left = arena, kind, moment
@@ -73,30 +73,30 @@ class Interrupted:
 
 
 def use(found: Any, arena: Any) -> None:
-    """Let the table in this process reach its memory by an arena."""
+    """Make the table access its memory through `arena` in this process."""
     found.arena = arena
     if isinstance(found, LocationTable):
         found.slabs.arena = arena
 
 
 def interrupted(found: Any, kind: tuple[str, ...], moment: int) -> Interrupted:
-    """Let whoever uses the table in this process be interrupted."""
+    """Install an `Interrupted` arena on the table in this process and return it."""
     arena = Interrupted(found.arena, kind, moment)
     use(found, arena)
     return arena
 
 
 class Other:
-    """Another process at the table."""
+    """A second process that uses the same table."""
 
     def __init__(self, found: Any) -> None:
         self.found = found
-        self.pid = 0  # of one that stands still
+        self.pid = 0  # PID of the stopped process, or 0
 
     def begin(
         self, store: int, action: Callable[[], object], kind: tuple[str, ...] = STORES
     ) -> bool:
-        """Let it do something up to its n-th store; False when it has come to its end before."""
+        """Run `action` until its n-th store; return False if it finished earlier."""
 
         def stopping() -> None:
             interrupted(self.found, kind, store)
@@ -109,7 +109,7 @@ class Other:
         return self.pid != 0
 
     def go_on(self) -> None:
-        """Let it come to its end."""
+        """Resume the stopped process and wait for it to finish."""
         if self.pid:
             os.kill(self.pid, signal.SIGCONT)
             assert wait(self.pid) == 0
@@ -137,7 +137,7 @@ def other(found: LocationTable) -> Iterator[Other]:
 
 
 def strangers(found: LocationTable) -> list[bytes]:
-    """Keys whose records take a slot of each free list, under other locks than alice's."""
+    """Return one key per free list, none of which shares a stripe lock with alice."""
     names, hers = (b"m%d" % number for number in range(1_000)), found.hash_of(b"alice")
     by_list = {
         found.hash_of(name) & 3: name
@@ -157,8 +157,8 @@ def scan(found: LocationTable) -> bytes | None:
 
 @pytest.mark.parametrize("look", [read, scan])
 @pytest.mark.parametrize("after", [NEW, None])
-def test_a_reader_never_takes_another_record_for_the_one_it_looked_up(found, other, look, after):
-    """Its slot is given back and filled by somebody else before the reader has copied it."""
+def test_reader_never_returns_another_record_from_a_reused_slot(found, other, look, after):
+    """The slot is freed and reused by another writer before the reader has copied it."""
     arena, names, came = found.arena, strangers(found), [True]
 
     def meanwhile(store: int) -> None:
@@ -168,7 +168,7 @@ def test_a_reader_never_takes_another_record_for_the_one_it_looked_up(found, oth
             put(found, key, FOREIGN)
 
     load = 0
-    while came:  # else the reader was through before
+    while came:  # until the reader finishes before the interruption
         load += 1
         for store in itertools.count(1):
             for key in names:
@@ -185,13 +185,13 @@ def test_a_reader_never_takes_another_record_for_the_one_it_looked_up(found, oth
 
 
 class Overtaken(Interrupted):
-    """An arena whose user loses every race."""
+    """An arena proxy whose user loses every race."""
 
     def unchanged(self, at: int, value: int) -> bool:
         return False
 
 
-def test_who_is_always_overtaken_reads_as_a_writer_does(found):
+def test_reader_that_always_loses_the_race_falls_back_to_the_lock(found):
     put(found, b"alice", OLD)
     expected = found.snapshot(b"alice"), scan(found)
     use(found, Overtaken(found.arena, (), 0))
@@ -200,13 +200,13 @@ def test_who_is_always_overtaken_reads_as_a_writer_does(found):
 
 
 class Crowded(Interrupted):
-    """An arena whose user gets a lock only by waiting for it."""
+    """An arena proxy whose try_lock always fails, so that its user has to wait."""
 
     def try_lock(self, at: int) -> int:
         return BUSY
 
 
-def test_who_finds_every_list_busy_waits_for_each_before_the_table_is_full(tmp_path):
+def test_allocator_waits_for_each_busy_list_before_reporting_full(tmp_path):
     table = LocationTable.create(str(tmp_path / "table"), 1_000, seed=7)
     arena, payload = table.arena, bytes(30_000)
     stored = fill(table, payload)
@@ -216,7 +216,7 @@ def test_who_finds_every_list_busy_waits_for_each_before_the_table_is_full(tmp_p
     assert run(lambda: [table.slabs.acquire(size_class, each) for each in range(4)]) == 0
     use(table, Crowded(arena, (), 0))
     assert fill(table, payload) == stored
-    for _ in range(4):  # the last slot of each list; none can be given back
+    for _ in range(4):  # uses the last slot of each list; none can be freed
         put(table, b"0", payload)
     with pytest.raises(TableFull):
         put(table, b"0", payload)
@@ -224,8 +224,10 @@ def test_who_finds_every_list_busy_waits_for_each_before_the_table_is_full(tmp_p
     assert (scavenge(table, 1_000_000), table.repairs) == (4, 4)
 
 
-def test_what_is_written_during_a_check_is_not_taken_for_leaked(found):
-    """One record comes after the chains were looked at, another also goes after the lists were."""
+def test_record_written_during_a_check_is_not_reported_as_leaked(found):
+    """One record is added after the chains were scanned; another is also removed after the
+    lists.
+    """
     acquire = found.slabs.acquire
 
     def acquire_late(size_class: int, free_list: int) -> int:
@@ -240,8 +242,8 @@ def test_what_is_written_during_a_check_is_not_taken_for_leaked(found):
 
 
 @pytest.mark.parametrize("story", ["it is linked", "it is free", "another record has it"])
-def test_the_scavenger_takes_no_slot_that_somebody_needs(found, other, story):
-    """What it saw in a slot without a lock may have changed until it has the lock."""
+def test_scavenger_never_reclaims_a_slot_in_use(found, other, story):
+    """A slot seen without the lock may have changed by the time the lock is held."""
     names, acquire = strangers(found), found.acquire
 
     def write() -> None:
@@ -276,10 +278,10 @@ Act = Callable[[Any], Any]
 
 
 def meetings(make: Callable[[], Any], first: Act, second: Act, least: int = 2) -> Iterator[Any]:
-    """A new table each time, and what two processes get from it.
+    """Yield a fresh table and both results for every interleaving of two actions.
 
-    The second comes when the first has touched the memory once, then twice, until the first is
-    through before that. It waits for a lock that the first one holds.
+    `second` runs after `first` has accessed the memory once, then twice, and so on, until `first`
+    finishes uninterrupted. It waits for any lock that `first` holds.
     """
     for moment in itertools.count(1):
         table, answers = make(), []
@@ -302,8 +304,8 @@ def meetings(make: Callable[[], Any], first: Act, second: Act, least: int = 2) -
     assert moment > least
 
 
-def test_what_comes_at_any_moment_is_found_and_wakes_who_goes_to_sleep():
-    """Also while its owner goes back to the beginning of the ring."""
+def test_message_pushed_at_any_moment_is_found_or_wakes_the_consumer():
+    """This holds while the consumer rewinds to the start of the ring."""
 
     def make() -> Inbox:
         inbox = Inbox.create(size=1 << 18)
@@ -320,7 +322,7 @@ def test_what_comes_at_any_moment_is_found_and_wakes_who_goes_to_sleep():
         assert len([*found, *inbox.pop(9)]) == (sent in (QUEUED, WAKE))
 
 
-def test_a_change_at_any_moment_is_seen_or_wakes_who_goes_to_sleep():
+def test_change_at_any_moment_is_seen_or_wakes_the_reader():
     def change(ring: ChangeRing) -> bool:
         return ring.note(5, b"alice") > 0 and ring.sleeps(2)
 
@@ -370,14 +372,14 @@ def begin(row: int) -> Act:
     ],
     ids=["the last place of a group", "a password that was overheard", "work by the clock"],
 )
-def test_of_two_who_want_the_same_at_once_one_gets_it(make, first, second, expected):
+def test_exactly_one_of_two_concurrent_claims_succeeds(make, first, second, expected):
     for _, *got in meetings(make, first, second):
         assert sorted(got) == expected
 
 
 @pytest.mark.parametrize("algorithm", [SBT, SECOND, TAILDROP])
-@pytest.mark.parametrize("now_ms", [1_000_000, 1_010_000])  # of an even interval, and an odd one
-def test_of_two_who_ask_for_the_last_place_at_once_one_gets_it(algorithm, now_ms):
+@pytest.mark.parametrize("now_ms", [1_000_000, 1_010_000])  # an even and an odd interval
+def test_exactly_one_of_two_concurrent_checks_gets_the_last_admission(algorithm, now_ms):
     def ask(pipes: Pipes) -> int:
         return pipes.check(b"trunk", 1, algorithm, now_ms)
 
@@ -386,7 +388,7 @@ def test_of_two_who_ask_for_the_last_place_at_once_one_gets_it(algorithm, now_ms
         assert (asked.count(ADMITTED), counted, ask(pipes)) == (1, 1, REFUSED)
 
 
-def test_two_who_begin_at_once_give_a_gateway_one_row_and_count_its_failures_together():
+def test_concurrent_claims_give_a_gateway_one_row_and_add_up_failures():
     def fail(table: GatewayTable) -> int:
         row = table.claim(b"n" * 64, 1)
         for code in (503, 486):
@@ -398,7 +400,7 @@ def test_two_who_begin_at_once_give_a_gateway_one_row_and_count_its_failures_tog
         assert table.codes(rows[0]) == {503: 2, 486: 2}
 
 
-def test_a_row_that_a_gateway_has_just_got_is_not_given_to_the_next():
+def test_freshly_claimed_gateway_row_is_not_reassigned():
     def make() -> GatewayTable:
         return done(GatewayTable.create(None, 2), claim(b"old", 1), claim(b"older", 1))
 
@@ -409,7 +411,7 @@ def test_a_row_that_a_gateway_has_just_got_is_not_given_to_the_next():
         assert [*map(table.name_of, rows)] == [b"north", b"south"]
 
 
-def test_names_that_are_entered_at_once_have_a_word_each():
+def test_names_entered_concurrently_get_one_word_each():
     def enter(*names: bytes) -> Act:
         return lambda words: {name: words.enter(name) for name in names}
 
@@ -419,14 +421,14 @@ def test_names_that_are_entered_at_once_have_a_word_each():
 
 
 def done(table: Any, *acts: Act) -> Any:
-    """The table, after that."""
+    """Apply `acts` to the table and return it."""
     for act in acts:
         act(table)
     return table
 
 
 def texts(make: Callable[[], Any], write: Callable[[Any, bytes], object], read: Act) -> Any:
-    """Replaced twice, so that the last one lies where the first did; whether the text is whole."""
+    """Return a race that writes a text twice, reusing the first buffer, and checks reads."""
     return (
         lambda: done(make(), lambda page: write(page, OLD)),
         lambda page: [write(page, text) for text in (NEW, NEW[:-9])],
@@ -439,7 +441,7 @@ CHANGES: dict[str, tuple[Callable[[], Any], Act, Act]] = {
     "rows": texts(
         lambda: RowPage.create(None, 1, 1_000),
         lambda page, text: page.publish_packed(0, text),
-        lambda page: (page.read_packed(0) or (0, OLD))[1],  # none while it changes
+        lambda page: (page.read_packed(0) or (0, OLD))[1],  # None while it is being changed
     ),
     "a connection begins in the place of another": (
         lambda: done(
@@ -469,7 +471,7 @@ CHANGES: dict[str, tuple[Callable[[], Any], Act, Act]] = {
 
 @pytest.mark.parametrize("reads_first", [False, True])
 @pytest.mark.parametrize("what", CHANGES)
-def test_who_looks_while_something_changes_finds_what_was_or_what_is(what, reads_first):
+def test_concurrent_reader_sees_the_old_or_the_new_state(what, reads_first):
     make, change, look = CHANGES[what]
     was = look(make())
     for table, *answers in meetings(make, *((look, change) if reads_first else (change, look))):
@@ -499,7 +501,7 @@ def drain(workers: WorkerTable) -> None:
     ],
     ids=["groups", "workers"],
 )
-def test_what_changes_while_somebody_looks_is_seen_by_his_next_look(make, change, follow):
+def test_change_during_a_poll_is_seen_by_the_next_poll(make, change, follow):
     def begin(table: Any) -> Callable[[], Any]:
         look = follow(table)
         look()
@@ -509,8 +511,8 @@ def test_what_changes_while_somebody_looks_is_seen_by_his_next_look(make, change
         assert look() == follow(table)()
 
 
-def test_a_ban_holds_though_its_source_is_heard_for_the_first_time_just_then():
-    """One of four others has to make room for it; who takes its own place is not banned."""
+def test_ban_survives_a_concurrent_first_packet_from_its_source():
+    """One of four other sources is evicted; a source that reuses the slot is not banned."""
     empty = Sources.create(None, 1, unit=1_000, density=9)
     banned, *others = [n for n in range(1, 999) if empty._set_of(n) == empty._set_of(1)][:6]
     stranger = others.pop()
@@ -533,7 +535,7 @@ def test_a_ban_holds_though_its_source_is_heard_for_the_first_time_just_then():
 
 
 def deliver(past: History) -> list[Waiting]:
-    """What waits; of what has displaced it all or nothing, or some would be passed over."""
+    """Return the waiting events; those that evicted them must appear all or not at all."""
     found = Outbox(past.ring).waiting(9)
     return [] if found and found[0].text.startswith(b"\xff") else found
 
@@ -546,7 +548,7 @@ def deliver(past: History) -> list[Waiting]:
         deliver,
     ],
 )
-def test_an_event_that_is_displaced_while_it_is_read_is_whole_or_none(look):
+def test_event_evicted_while_being_read_is_complete_or_absent(look):
     events = [Event(EventKind.CALL, number, b"alice@x", code=403 + number) for number in (0, 1)]
 
     def make() -> EventRing:
@@ -565,8 +567,8 @@ def test_an_event_that_is_displaced_while_it_is_read_is_whole_or_none(look):
         assert found in (known, known[:1], [])
 
 
-def test_of_two_who_replace_a_record_at_once_one_does_and_the_table_is_sound(tmp_path, monkeypatch):
-    """Also where others need pages at the same moment."""
+def test_one_of_two_concurrent_replacements_wins_and_the_table_is_valid(tmp_path, monkeypatch):
+    """This holds while other records need new pages at the same time."""
     monkeypatch.setattr("proxy.shm.attach._SMALLEST", 1)
 
     def make() -> LocationTable:
@@ -594,8 +596,8 @@ def test_of_two_who_replace_a_record_at_once_one_does_and_the_table_is_sound(tmp
 
 
 @pytest.mark.parametrize("key", [b"alice", b"a" * 200])
-def test_a_note_that_was_given_up_is_made_anew(key):
-    """Its reader has lost patience with a writer that stood still for a moment."""
+def test_skipped_change_entry_is_written_again(key):
+    """The reader timed out on a writer that was briefly stalled."""
     stands, moment = True, 0
     while stands:
         moment += 1
@@ -610,8 +612,8 @@ def test_a_note_that_was_given_up_is_made_anew(key):
 
 
 @pytest.mark.parametrize("key", [b"alice", b"a" * 60])
-def test_a_writer_who_stands_still_for_a_whole_round_loses_no_note_unnoticed(key):
-    """Neither its own, nor those that stand in its place by now."""
+def test_writer_stalled_for_a_full_ring_wrap_loses_no_change_silently(key):
+    """Neither its own change nor those that now occupy its position are lost unnoticed."""
     for moment in itertools.count(1):
         ring = ChangeRing.create(units=64)
         reader, found = ChangeReader(ring), []
@@ -635,8 +637,8 @@ def test_a_writer_who_stands_still_for_a_whole_round_loses_no_note_unnoticed(key
 
 
 @pytest.mark.parametrize("story", ["the first joins", "another joins", "the last leaves"])
-def test_the_sweep_of_profiles_leaves_alone_who_is_just_joining(story):
-    """It sees a place that is claimed, or a group without a key, and then waits for the lock."""
+def test_profile_sweep_spares_a_member_that_is_joining(story):
+    """The sweep sees a claimed slot or a group without a key, and then waits for the lock."""
     key, now = b"trunk\0a", 1_000
     before, after = {"the first joins": (0, 1), "another joins": (1, 2)}.get(story, (1, 0))
     stands, store = True, 0

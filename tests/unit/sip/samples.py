@@ -1,4 +1,4 @@
-"""Two ordinary messages and the pieces that tests ask for."""
+"""Sample SIP messages and an SDP body shared by the parser tests."""
 
 from tests.wire import wire
 

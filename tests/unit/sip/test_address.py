@@ -37,7 +37,7 @@ def test_equality_is_that_of_the_sockaddr():
     assert "192.0.2.1:1" in repr(one)
 
 
-def test_many_that_are_found_in_the_same_place():
+def test_addresses_that_collide_in_the_cache_stay_distinct():
     hosts = [b"192.0.%d.%d" % (i % 7, i) for i in range(256)] + [
         b"2001:db8::%x" % i for i in range(1, 99)
     ]
@@ -50,7 +50,7 @@ def test_many_that_are_found_in_the_same_place():
                 assert (found.host, found.port) == (host, port)
 
 
-def test_a_flood_from_ever_new_sources_is_not_remembered():
+def test_address_cache_is_limited_under_a_flood_of_new_sources():
     known = Address.parse(b"192.0.2.1", 5060)
     assert Address.parse(b"192.0.2.1", 5060) is known
     for port in range(65_536):
@@ -59,7 +59,7 @@ def test_a_flood_from_ever_new_sources_is_not_remembered():
     assert Address.parse(b"192.0.2.1", 5060) is not known
 
 
-def test_from_the_kernel():
+def test_kernel_sockaddr_is_normalized():
     noisy = struct.pack("=H", 2) + b"\x00\x07\x7f\x00\x00\x01" + b"leftover"
     assert Address.from_sockaddr(noisy) == Address.parse(b"127.0.0.1", 7)
     flow = struct.pack("=H", 10) + b"\x00\x07\x00\x00\x00\x09" + bytes(15) + b"\x01" + bytes(4)
@@ -72,7 +72,7 @@ def test_from_the_kernel():
             Address.from_sockaddr(noisy + struct.pack("<BQ", transport, 1))
 
 
-def test_mapped_addresses_stay():
+def test_ipv4_mapped_addresses_remain_ipv6():
     found = Address.parse(b"::ffff:192.0.2.1", 1)
     assert found.is_v6
     assert found != Address.parse(b"192.0.2.1", 1)
@@ -123,7 +123,7 @@ def test_unicast():
 
 @pytest.mark.parametrize(("transport", "flow"), [(TCP, 0), (TLS, 0), (WS, 0x1F)])
 @pytest.mark.parametrize("host", [b"192.0.2.1", b"2001:db8::1"])
-def test_where_somebody_is_reached_says_it_all(host, transport, flow):
+def test_reach_string_round_trips_transport_and_flow(host, transport, flow):
     way = address_by(Address.parse(host, 5061), transport, flow)
     found = address_reached(way.reach)
     assert found == way
@@ -144,7 +144,7 @@ def test_where_somebody_is_reached_says_it_all(host, transport, flow):
         b"192.0.2.1:4294967296;transport=tcp",
     ],
 )
-def test_what_names_no_way_to_anybody(reach):
+def test_invalid_reach_string_gives_none(reach):
     assert address_reached(reach) is None
 
 
@@ -156,7 +156,7 @@ def test_what_names_no_way_to_anybody(reach):
         (b"", b"tls:"),
     ],
 )
-def test_listeners_have_other_names_in_the_tables_of_opensips(reach, name):
+def test_listener_names_convert_to_and_from_opensips_socket_names(reach, name):
     assert socket_reach(name) == reach
     assert socket_name(reach) == name or not reach
     assert socket_name(b"192.0.2.1:5061;transport=tls;flow=1f") == b"tls:192.0.2.1:5061"

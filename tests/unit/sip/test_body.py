@@ -1,4 +1,4 @@
-"""Another body for a message, however its header is written."""
+"""Replacing a message body, however its headers are written."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ HEAD = [
         (["Content-Length:", "\t3", "X: 1"], "", ["Content-Length: 5", "X: 1"]),
     ],
 )
-def test_lines_keep_their_places(lines, kind, made):
+def test_replacing_the_body_keeps_the_header_order(lines, kind, made):
     message = parse("\r\n".join(["", *HEAD, *lines, "", "old"]).encode())
     changed = with_body(message, b"other", kind.encode())
     assert changed.data.decode().split("\r\n") == [*HEAD, *made, "", "other"]

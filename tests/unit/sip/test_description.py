@@ -1,4 +1,4 @@
-"""Descriptions are found and replaced where they stand, and read as far as policies want them."""
+"""Finding, replacing and parsing the SDP in a message body."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def message(kind: bytes, body: bytes, length: bytes = b"Content-Length"):
     ],
 )
 @pytest.mark.parametrize("length", [b"Content-Length", b"l"])
-def test_a_description_is_replaced_where_it_stands(kind, frame, length):
+def test_sdp_is_replaced_in_place(kind, frame, length):
     found = message(kind, frame % SDP, length)
     assert description_of(found) == SDP
     other = with_description(parse(found.data + b"beyond its length"), b"v=0\r\n")
@@ -68,11 +68,11 @@ def test_a_description_is_replaced_where_it_stands(kind, frame, length):
         (b"application/sdp", b""),
     ],
 )
-def test_what_is_no_description(kind, body):
+def test_body_without_sdp_gives_nothing(kind, body):
     assert description_of(message(kind, body)) == b""
 
 
-def test_what_a_description_says():
+def test_sdp_codecs_addresses_and_directions_are_parsed():
     found = read_description(message(b"application/sdp", SDP))
     assert found.codecs == ["PCMA", "OPUS", "TELEPHONE-EVENT", "H264"]
     assert found.addresses == ["10.0.0.1", "10.0.0.2"]
@@ -82,7 +82,7 @@ def test_what_a_description_says():
 
 
 def test_each_stream_has_codecs_of_its_own():
-    """A number says nothing in the next one, and some say how many ports they take."""
+    """Payload types are per stream, and an m= line may include a port count."""
     text = b"m=audio 4/2 RTP/AVP 96 0 3 4 8 9 18\r\na=rtpmap:96 opus/48000/2\r\n"
     text += b"m=video 100000 RTP/AVP 96 97 9\r\na=rtpmap:9 vp8/90000\r\n"
     audio, video = read_description(message(b"application/sdp", text)).streams
@@ -106,12 +106,12 @@ def test_each_stream_has_codecs_of_its_own():
         (b"", False),
     ],
 )
-def test_who_holds(text, held):
+def test_hold_is_detected(text, held):
     assert read_description(message(b"application/sdp", text)).is_hold == held
 
 
 @pytest.mark.parametrize(("port", "has"), [(0, False), (4, True)])
-def test_a_picture_that_was_refused_is_none(port, has):
+def test_rejected_video_stream_does_not_count_as_video(port, has):
     text = b"m=video %d RTP/AVP 96\r\nm=audio 4 RTP/AVP 0\r\nc=IN IP6 ::\r\n" % port
     found = read_description(message(b"application/sdp", text))
     assert (found.has_video, len(found.addresses), found.is_hold) == (has, 1 + has, True)

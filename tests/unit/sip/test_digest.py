@@ -1,4 +1,4 @@
-"""Responses against the examples of the RFCs, and challenges."""
+"""Digest authentication: RFC test vectors, challenges and credential parsing."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ def ha1(given: Credentials, password: bytes) -> bytes:
 
 def test_the_examples_of_the_rfcs():
     verifier = Verifier()
-    for value, password in [*VECTORS.values()] * 2:  # the second time from memory
+    for value, password in [*VECTORS.values()] * 2:  # the second round uses the cache
         given = read(value)
         assert verifier.expected(given, b"GET", b"", ha1(given, password)) == given.response
         assert verifier.matches(given, b"GET", b"", ha1(given, password))
@@ -64,8 +64,8 @@ def test_the_examples_of_the_rfcs():
 
 @pytest.mark.parametrize("algorithm", sorted(NAMES))
 @pytest.mark.parametrize("qop", [b"auth", b"Auth", b"auth-int"])
-def test_against_the_definition(algorithm, qop):
-    """RFC 7616 §3.4.1 to §3.4.3, written down once more."""
+def test_response_matches_a_reference_implementation(algorithm, qop):
+    """The expected value is computed independently from RFC 7616 §3.4.1 to §3.4.3."""
     name = ("md5", "sha256", "sha512_256")[HASH_OF[algorithm]]
 
     def h(text: bytes) -> bytes:
@@ -97,12 +97,12 @@ def test_empty_and_upper_case_responses():
     assert Verifier().matches(upper, b"GET", b"", ha1(upper, password))
 
 
-def test_nobody_has_no_password():
+def test_dummy_ha1s_for_unknown_users_have_the_real_lengths():
     assert [len(each) for each in NOBODY] == [len(each) for each in ha1s_of(b"u", b"r", b"p")]
 
 
 @pytest.mark.parametrize(("count", "size"), [(1_100, 400), (200, 2_000)])
-def test_what_is_remembered_is_bounded(count, size):
+def test_verifier_cache_is_limited(count, size):
     value = b'Digest username=u,realm=r,nonce=n,response="",uri=sip:%0*d'
     given = [read(value % (size, number)) for number in range(count)]
     verifier = Verifier()
@@ -124,7 +124,7 @@ def test_challenges():
     assert sorted(STRENGTH) == sorted(NAMES)
 
 
-# -- Credentials as they come from whoever wants to get in ----------------------------------------
+# -- Parsing of untrusted credentials -------------------------------------------------------------
 
 
 GOOD = (
@@ -140,7 +140,7 @@ def without(name: bytes) -> bytes:
     return b"Digest " + b", ".join(kept)
 
 
-def test_what_rfc_3261_shows():
+def test_rfc_3261_example_credentials_are_parsed():
     found = read(GOOD)
     assert (found.username, found.realm, found.uri) == (
         b"bob",
@@ -168,7 +168,7 @@ def test_what_rfc_3261_shows():
         GOOD + b",",
     ],
 )
-def test_other_ways_to_write_the_same(written):
+def test_equivalent_spellings_of_credentials_are_parsed_alike(written):
     found = read(written)
     same = read(GOOD)
     for name in ("username", "realm", "nonce", "uri", "response", "algorithm", "nc", "cnonce"):
@@ -193,7 +193,7 @@ def test_every_algorithm_has_its_length(number):
             parse_credentials(value + b', response="' + b"a" * wrong + b'"')
 
 
-def test_an_unknown_algorithm_is_none_of_ours():
+def test_unknown_algorithm_is_parsed_as_zero():
     assert read(GOOD + b", algorithm=SHA-1").algorithm == 0
     assert read(GOOD.replace(b"6629", b"zz29") + b", algorithm=AKAv1-MD5").algorithm == 0
     assert read(without(b"response") + b', response=""').response == b""
@@ -245,13 +245,13 @@ REFUSED = {
 
 
 @pytest.mark.parametrize("case", REFUSED)
-def test_what_has_two_readings_or_none_is_refused(case):
+def test_ambiguous_or_malformed_credentials_are_rejected(case):
     with pytest.raises(BadMessage) as caught:
         parse_credentials(REFUSED[case])
     assert caught.value.status == 400
 
 
-def test_every_beginning_of_good_credentials():
+def test_truncated_credentials_are_rejected_or_parsed_correctly():
     for length in range(len(GOOD)):
         try:
             found = parse_credentials(GOOD[:length])
@@ -260,7 +260,7 @@ def test_every_beginning_of_good_credentials():
         assert found is None or found.response == read(GOOD).response
 
 
-def test_bounds_are_met_exactly():
+def test_size_limits_are_exact():
     sizes = {"username": bounds.AOR_BYTES, "realm": bounds.AOR_BYTES, "uri": bounds.URI_BYTES}
     for name, size in (sizes | {"nonce": bounds.NONCE_BYTES, "cnonce": bounds.NONCE_BYTES}).items():
         value = without(name.encode()) + f", {name}=".encode() + b"x" * size

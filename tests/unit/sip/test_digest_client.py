@@ -1,4 +1,4 @@
-"""Answers to digest challenges, by the examples of the RFCs."""
+"""Client-side responses to digest challenges, checked against the RFC examples."""
 
 from __future__ import annotations
 
@@ -62,8 +62,8 @@ def test_the_examples_of_rfc_7616(algorithm, response):
 
 
 @pytest.mark.parametrize(("algorithm", "name"), [("MD5-sess", "md5"), ("SHA-256-sess", "sha256")])
-def test_a_session_has_a_secret_of_its_own(algorithm, name):
-    """RFC 7616 §3.4.2: over nonce and cnonce, too."""
+def test_sess_algorithms_use_a_session_ha1(algorithm, name):
+    """HA1 also covers nonce and cnonce (RFC 7616 §3.4.2)."""
 
     def digest(*texts: bytes) -> bytes:
         return hashlib.new(name, b":".join(texts)).hexdigest().encode()
@@ -75,15 +75,15 @@ def test_a_session_has_a_secret_of_its_own(algorithm, name):
     assert (found[b"algorithm"], found[b"response"]) == (algorithm.encode(), expected)
 
 
-def test_the_strongest_known_is_answered():
+def test_strongest_known_algorithm_is_chosen():
     assert answer(HEAD + "MD5", HEAD + "X-NEW", HEAD + "sha-256")[b"algorithm"] == b"SHA-256"
     assert answer(HEAD + "SHA-256", HEAD + "SHA-512-256")[b"algorithm"] == b"SHA-512-256"
     both = (f'Digest realm="{realm}", nonce="1"' for realm in ("first", "second"))
     assert answer(*both)[b"realm"] == b"first"
 
 
-def test_an_ha1_stands_for_the_password_under_its_own_hash():
-    stored = b"0x3d78807defe7de2157e2b0b6573a855f"  # of MD5
+def test_stored_ha1_replaces_the_password_only_for_its_algorithm():
+    stored = b"0x3d78807defe7de2157e2b0b6573a855f"  # an MD5 HA1
     for written in (stored, b"0x" + stored[2:].upper()):
         found = answer(HEAD + "SHA-256", HEAD + "MD5", password=written)
         assert (found[b"algorithm"], found[b"response"]) == (b"MD5", IN_MD5)
@@ -91,7 +91,7 @@ def test_an_ha1_stands_for_the_password_under_its_own_hash():
     assert not mufasa(b"0x" + stored[2:] * 2).learn(asking(HEAD + "MD5"))
 
 
-def test_auth_int_is_over_the_body_too():
+def test_auth_int_covers_the_body():
     challenge = 'Digest realm="r", nonce="n", qop="auth-int"'
     login = mufasa()
     assert login.learn(asking(challenge))
@@ -102,7 +102,7 @@ def test_auth_int_is_over_the_body_too():
     assert without[b"response"] == b"6f7154043f2fe4176d25554f3ccdeab0"  # nc 2, and md5()
 
 
-def test_without_qop_it_is_the_old_form():
+def test_challenge_without_qop_uses_the_rfc_2069_form():
     found = answer('Digest realm="a \\"b\\"", nonce="n", opaque=""')
     assert (found[b"realm"], found[b"opaque"]) == (b'a "b"', b"")
     assert {*found} == {*b"username realm nonce uri response algorithm opaque".split()}
@@ -111,7 +111,7 @@ def test_without_qop_it_is_the_old_form():
     assert answer('Digest realm="r", nonce="n", algorithm=MD5-sess')[b"cnonce"] == CNONCE
 
 
-def test_quotes_and_backslashes_go_back_as_they_came():
+def test_quotes_and_backslashes_round_trip():
     login = Login(b'dom\\"a"', b"secret")
     assert login.learn(asking(r'Digest realm="r\\", nonce="n\"", opaque="\\\"o"'))
     (found,) = said(login)
@@ -119,17 +119,17 @@ def test_quotes_and_backslashes_go_back_as_they_came():
     assert texts == [b'dom\\"a"', b"r\\", b'n"', b'\\"o']
 
 
-def test_words_are_the_same_in_capitals_and_a_tab_is_white_space():
+def test_keywords_are_case_insensitive_and_tab_is_whitespace():
     assert answer('DIGEST\trealm="r", Nonce="n", QOP="auth-int, AUTH"')[b"qop"] == b"auth"
 
 
-def test_nothing_is_said_to_what_we_do_not_know():
+def test_unsupported_challenges_are_ignored():
     unknown = 'Digest realm="x", nonce="1", qop="auth-conf"'
     for value in ("Basic realm=x, nonce=1", 'Digest realm="x"', HEAD + "TOKEN", "Digest", unknown):
         assert not mufasa().learn(asking(value))
 
 
-def test_who_asks_again_has_refused_unless_its_nonce_was_old():
+def test_second_challenge_is_a_rejection_unless_stale():
     login = mufasa()
     assert login.learn(asking('Digest realm="r", nonce="1"'))
     assert not login.learn(asking('Digest realm="r", nonce="2", stale=false'))
@@ -137,7 +137,7 @@ def test_who_asks_again_has_refused_unless_its_nonce_was_old():
     assert [each[b"nonce"] for each in said(login)] == [b"3"]
 
 
-def test_each_realm_on_the_way_gets_its_answer():
+def test_each_challenging_realm_gets_its_credentials():
     login = mufasa()
     assert login.learn(asking('Digest realm="proxy", nonce="1"', status=407))
     assert login.learn(asking('Digest realm="server", nonce="2"'))
@@ -146,13 +146,13 @@ def test_each_realm_on_the_way_gets_its_answer():
     assert names == [b"Proxy-Authorization", b"Authorization", b"Proxy-Authorization"]
 
 
-def test_a_nonce_that_is_always_old_comes_to_an_end():
+def test_repeated_stale_challenges_are_limited():
     login = mufasa()
     old = asking('Digest realm="r", nonce="1", stale=true')
     assert [login.learn(old) for _ in range(MOST_ANSWERS + 1)] == [True] * MOST_ANSWERS + [False]
 
 
-def test_each_use_of_a_nonce_has_a_number():
+def test_nonce_count_increments_per_use():
     login = mufasa()
     assert login.learn(asking(HEAD + "MD5"))
     assert [said(login)[0][b"nc"] for _ in range(10)][::9] == [b"00000001", b"0000000a"]

@@ -1,4 +1,4 @@
-"""Rules of the grammar, each told every short text over a few pieces: what it reads there."""
+"""Exhaustive grammar tests: each parser gets every short string built from a few tokens."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ VIA_TO_CSEQ = (
 
 
 def words(pieces: Sequence[bytes], most: int) -> Iterator[bytes]:
-    """Every text of at most so many of these pieces."""
+    """Yield every concatenation of at most `most` of the pieces."""
     for count in range(most + 1):
         yield from map(b"".join, product(pieces, repeat=count))
 
@@ -69,7 +69,7 @@ def status_line(text: bytes) -> Parts:
 
 
 PARAM = r"(?:[5x:]+(?:=[5x:=]*)?)?"
-# The pieces of a text, how many there are at most, and the rule: its groups are what is read.
+# Per parser: the tokens, their maximum number, and a regex whose groups are the expected result.
 RULES: dict[Callable[[bytes], Parts], tuple[list[bytes], int, str]] = {
     userinfo: ([b"a", b":", b"@", b";", b"?", b"="], 4, r"([^:@]+)(?::([^:@]*))?|"),
     behind_user: (
@@ -97,7 +97,7 @@ RULES: dict[Callable[[bytes], Parts], tuple[list[bytes], int, str]] = {
 
 
 @pytest.mark.parametrize("read", RULES, ids=lambda read: read.__name__)
-def test_what_is_read_of_every_short_text(read):
+def test_every_short_string_is_parsed_like_the_regex(read):
     pieces, most, rule = RULES[read]
     for text in words(pieces, most):
         matched = re.fullmatch(rule.encode(), text)
@@ -147,14 +147,14 @@ REFUSED: dict[Callable[[bytes], object], list[bytes]] = {
 
 
 @pytest.mark.parametrize("read", REFUSED, ids=lambda read: read.__name__)
-def test_what_is_refused_besides(read):
+def test_other_malformed_input_is_rejected(read):
     for text in REFUSED[read]:
         with pytest.raises(BadMessage):
             read(text)
 
 
-def test_values_of_every_short_line():
-    """A comma parts them, but not in quotes or in <>."""
+def test_every_short_header_value_is_split_correctly():
+    """A comma separates values, except inside quotes or <>."""
     value = rb'(?:"[^"]*"|<[^>]*(?:>|$)|[^,"<])+'
     for text in words([b"a", b",", b'"', b"<", b">", b" "], 5):
         if re.fullmatch(b"(?:%b|,)*" % value, text):
@@ -165,7 +165,7 @@ def test_values_of_every_short_line():
                 split_commas(text)
 
 
-def test_what_is_escaped_in_every_short_user():
+def test_escapes_in_every_short_user_part():
     for text in words([b"%", b"4", b"g"], 5):
         if re.fullmatch(b"(?:[4g]|%44)*", text):
             assert unescape_user(parse_uri(b"sip:%b@h" % text).user) == text.replace(b"%44", b"D")
@@ -181,8 +181,8 @@ def is_ipv6(text: str) -> bool:
         return False
 
 
-def test_an_ipv6_address_is_one_to_everybody():
-    """RFC 5118 §4.10 has a third colon before an IPv4 address."""
+def test_ipv6_validation_matches_the_ipaddress_module():
+    """RFC 5118 §4.10 allows a third colon before an embedded IPv4 address."""
     for count in range(1, 9):
         for parts in product(("", "1"), repeat=count):
             for last in ("1", "", "abcde", "1.2.3.4", "1.2.3", "1.2.3.256", "01.2.3.4"):
@@ -194,7 +194,7 @@ def test_an_ipv6_address_is_one_to_everybody():
                     assert not is_one, text
 
 
-def test_each_number_of_an_ipv4_address_within_one():
+def test_embedded_ipv4_octets_are_validated():
     assert parse_uri(b"sip:[::255.0.10.255]").host_is_v6
     for text in (b"1..2.3", b"1.2.3.", b"1.2.3.1000", b"1.2.3.4.5"):
         with pytest.raises(BadMessage):

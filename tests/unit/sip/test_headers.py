@@ -29,7 +29,7 @@ def test_via():
     assert via.hostport == b"host.example:5070"
 
 
-def test_least_via():
+def test_minimal_via():
     via = parse_via(b"SIP/2.0/TCP [2001:DB8::1]")
     assert (via.host, via.host_is_v6, via.port, via.branch) == (b"2001:db8::1", True, 0, b"")
     assert (via.received, via.rport, via.maddr, via.ttl, via.params) == (b"", -1, b"", -1, b"")
@@ -41,7 +41,7 @@ def test_least_via():
 
 
 @pytest.mark.parametrize("written", [b"[2001:DB8:::1.2.3.4]", b"[2001:db8::1.2.3.4]"])
-def test_addresses_and_the_highest_numbers_of_a_via(written):
+def test_via_with_ipv6_addresses_and_maximum_numbers(written):
     value = b"SIP/2.0/UDP %b:65535;received=%b;maddr=%b;rport=65535;ttl=255" % ((written,) * 3)
     via = parse_via(value)
     assert via.host == via.received == via.maddr == b"2001:db8::1.2.3.4"
@@ -50,7 +50,7 @@ def test_addresses_and_the_highest_numbers_of_a_via(written):
 
 @pytest.mark.parametrize("sent_by", [b"h", b"[::1]", b"h : 5", b"h:5"])
 @pytest.mark.parametrize("params", [b"", b" ;x", b";rport ;y = 1"])
-def test_a_via_ends_with_its_last_word(sent_by, params):
+def test_via_excludes_trailing_whitespace_and_semicolons(sent_by, params):
     value = b"SIP/2.0/UDP \t" + sent_by + params
     via = parse_via(b" " + value + b" ; ")
     assert (via.raw, via.params) == (value, params.partition(b";")[2])
@@ -60,7 +60,7 @@ def test_a_via_ends_with_its_last_word(sent_by, params):
 @pytest.mark.parametrize(
     "odd", [b"h:0;branch=a", b"h:;branch=a", b"h;receiver=1;branch=a", b"h;received_1;branch=a"]
 )
-def test_a_via_with_more_or_less_than_belongs_there(odd):
+def test_via_with_an_empty_port_or_lookalike_parameters(odd):
     via = parse_via(b"SIP/2.0/UDP " + odd)
     assert (via.host, via.port, via.branch, via.received) == (b"h", 0, b"a", b"")
 
@@ -86,7 +86,7 @@ def test_name_addr(value, display, uri, params, tag):
 
 
 @pytest.mark.parametrize("value", [b"sip:a@x, sip:b@y", b"<sip:a@x>, <sip:b@y>"])
-def test_two_addresses_are_not_one(value):
+def test_name_addr_rejects_two_addresses(value):
     with pytest.raises(BadMessage):
         parse_name_addr(value)
 
@@ -100,16 +100,16 @@ def test_two_addresses_are_not_one(value):
         (b"sip:a@b;tag=1;x", b'\\"', None, rb'"\\\"" <sip:a@b>;tag=1;x'),
     ],
 )
-def test_another_name_or_uri_leaves_the_rest(value, display, uri, made):
+def test_replacing_display_name_or_uri_keeps_the_parameters(value, display, uri, made):
     assert renamed(parse_name_addr(value), display, uri) == made
 
 
-def test_the_uri_of_a_contact_is_that_of_the_first():
+def test_contact_uri_returns_the_first_contact():
     values = (b'"A" <sip:a@b;x>;q=1 , <sip:c@d>', b"sip:a@b;x", b"*", b"<sip:a@b", b"")
     assert [contact_uri(value) for value in values] == [b"sip:a@b;x", b"sip:a@b", b"", b"", b""]
 
 
-def test_a_contact_has_nothing_of_the_one_before():
+def test_contact_inherits_no_fields_from_the_previous_one():
     first = b'"A" <sip:a@b>;tag=1;q=1;expires=4294967295;+sip.instance=1;reg-id=2147483647'
     for second in (b"<sip:c@d>", b"sip:c@d", b"<sip:c@d>;+sip.instanze=1;reg-id=2147483648"):
         found = parse_contacts([first + b", " + second])
@@ -136,7 +136,7 @@ def test_contacts():
     assert len(parse_contacts([b"<sip:a@b>"] * 32)) == 32
 
 
-def test_star():
+def test_wildcard_contact():
     (only,) = parse_contacts([b" * "])
     assert (only.star, only.uri, only.q, only.expires) == (True, b"", -1, -1)
     assert (only.raw, only.display, only.params, only.bracketed) == (b"*", b"", b"", False)
@@ -179,7 +179,7 @@ def test_q_values(text, q):
     assert parse_contacts([b"<sip:a@b>;q=" + text])[0].q == q
 
 
-def test_numbers_in_quotes_and_numbers_that_are_none():
+def test_quoted_and_empty_numeric_contact_parameters():
     (contact,) = parse_contacts([b'<sip:a@b>;expires="0";reg-id="2"'])
     assert (contact.expires, contact.reg_id) == (0, 2)
     assert parse_contacts([b"<sip:a@b>;expires"])[0].expires == 3600

@@ -45,7 +45,7 @@ ALICE, BOB = b"sip:alice@example.com", b"sip:bob@example.com"
         ),
     ],
 )
-def test_what_a_message_says(data, fields, via):
+def test_message_fields_are_parsed(data, fields, via):
     m = parse(data)
     assert [getattr(m, name) for name in FIELDS.split()] == fields
     assert (m.sent_by(), m.sent_by_port(), m.wants_rport()) == via
@@ -69,7 +69,7 @@ def test_offsets_cover_the_message_without_a_gap():
     assert data[m.body_start : m.body_end] == SDP
 
 
-def test_the_order_of_header_lines_says_nothing():
+def test_header_order_does_not_matter():
     first, *lines = REGISTER.replace(b"k: gruu\r\n", b"").split(b"\r\n")[:-2]
     found = []
     for at in range(len(lines)):
@@ -115,7 +115,7 @@ def test_accessors():
     assert parse(REGISTER).values(h.SUPPORTED) == [b"path", b"outbound", b"gruu"]
 
 
-def test_parsed_when_asked_for():
+def test_structured_fields_are_parsed_lazily():
     m = parse(INVITE)
     assert m.uri.user == b"bob"
     assert m.uri is m.uri
@@ -136,7 +136,7 @@ def test_methods():
         parse(REGISTER.replace(b"42 REGISTER", b"42 register"))
 
 
-def test_each_short_form_means_its_name():
+def test_compact_forms_map_to_their_headers():
     forms = (
         b"a accept-contact b referred-by c content-type d request-disposition e content-encoding "
         b"f from i call-id j reject-contact k supported l content-length m contact o event "
@@ -162,7 +162,7 @@ def test_every_name_is_found_in_any_case():
         assert m.has(number)
 
 
-def test_names_that_only_look_alike():
+def test_lookalike_header_names_are_unknown_headers():
     for name in ("Vib", "Vi!", "FrOn", "CSea", "Call_ID", "X", "q", "Contact-"):
         m = parse(REGISTER.replace(b"User-Agent", name.encode()))
         assert m.named(name.encode()) == [b"phone 1.0"]
@@ -188,7 +188,7 @@ def test_leading_blank_lines_are_skipped():
         (b"Contact:", b"CSeq\t:  1 INVITE \r\nContact:"),
     ],
 )
-def test_what_is_odd_and_clear_goes_on_as_it_should_be(old, new):
+def test_unambiguous_syntax_deviations_are_normalized(old, new):
     for before in (b"", b"\r\n\r\n"):
         assert parse(before + RESPONSE.replace(old, new)).data == RESPONSE
 
@@ -208,7 +208,7 @@ def test_a_control_byte_is_escaped_only_within_quotes():
         parse(ask(lines=b'X: "a" \\\x07\r\n'))
 
 
-def test_only_a_sip_uri_has_headers_to_lose():
+def test_uri_headers_are_stripped_only_from_sip_uris():
     for scheme in (b"sip", b"SIPS"):
         assert parse(ask(scheme + b":h?a=b")).request_uri == scheme + b":h"
     for scheme in (b"xip", b"sxp", b"six"):
@@ -228,12 +228,12 @@ def test_body_is_content_length_bytes():
 
 
 @pytest.mark.parametrize("name", [b"Via", b"From", b"To", b"Call-ID", b"CSeq"])
-def test_what_is_missing_is_named(name):
+def test_missing_mandatory_header_is_named_in_the_error(name):
     with pytest.raises(BadMessage, match=name.decode() + " is missing"):
         parse(REGISTER.replace(b"\r\n" + name + b":", b"\r\nX-" + name + b":"))
 
 
-def test_every_prefix_is_refused():
+def test_every_truncated_message_is_rejected():
     whole = INVITE.index(b"\r\n\r\n") + 4
     for end in range(whole):
         with pytest.raises(BadMessage):
@@ -252,8 +252,8 @@ def test_folds_are_white_space_everywhere():
     assert m.via.host == plain.via.host
 
 
-def test_a_fold_that_ends_in_lf_alone_goes_on_as_it_should_be():
-    """Or somebody behind us would take the rest for another line."""
+def test_fold_with_a_bare_lf_is_normalized():
+    """Otherwise a downstream element would read the rest as a new header."""
     for value in (b"phone\n 1.0\n\tbeta", b'"\\\x07\xc3\xa4\n 1.0\n\tbeta"'):
         right = REGISTER.replace(b"phone 1.0", value.replace(b"\n", b"\r\n"))
         assert parse(REGISTER.replace(b"phone 1.0", value)).data == right
@@ -269,14 +269,14 @@ def test_a_fold_that_ends_in_lf_alone_goes_on_as_it_should_be():
         b"SIP/2.0/UDP h :1xSIP/2.0/UDP i",
     ],
 )
-def test_lower_vias_are_looked_at(lower):
+def test_malformed_lower_vias_are_rejected(lower):
     with pytest.raises(BadMessage, match=r"Via|quoted|host|parameter"):
         parse(REGISTER.replace(b"Max-Forwards", b"Via: " + lower + b"\r\nMax-Forwards"))
 
 
 @pytest.mark.parametrize("bad", [0, 1, 8, 11, 13, 27, 31, 127])
 @pytest.mark.parametrize("at", range(20))
-def test_a_control_byte_is_found_wherever_it_stands(bad, at):
+def test_control_byte_is_rejected_at_any_position(bad, at):
     value = bytearray(b"~ value of 20 bytes!")
     value[at] = bad
     with pytest.raises(BadMessage):
@@ -285,7 +285,7 @@ def test_a_control_byte_is_found_wherever_it_stands(bad, at):
 
 @pytest.mark.parametrize("good", [32, 33, 9, 126, 128, 200, 255])
 @pytest.mark.parametrize("at", range(20))
-def test_any_other_byte_may_stand_anywhere(good, at):
+def test_other_bytes_are_accepted_at_any_position(good, at):
     value = bytearray(b"~ value of 20 bytes!")
     value[at] = good
     line = b"X: a" + bytes(value) + b"z\r\n"
@@ -296,7 +296,7 @@ def test_any_other_byte_may_stand_anywhere(good, at):
     ("least", "overlong"),
     [(b"\xc2\x80", b"\xc1\xbf"), (b"\xe0\xa0\x80", b"\xe0\x9f\xbf"), (b"\xf0\x90", b"\xf0\x8f")],
 )
-def test_no_letter_is_longer_than_it_has_to_be(least, overlong):
+def test_overlong_utf8_is_rejected(least, overlong):
     assert parse(REGISTER.replace(b"phone 1.0", least)).named(b"User-Agent") == [least]
     with pytest.raises(BadMessage, match="Overlong"):
         parse(REGISTER.replace(b"phone 1.0", overlong))
@@ -309,13 +309,13 @@ def test_no_letter_is_longer_than_it_has_to_be(least, overlong):
         *(b"Expires", b"Content-Type", b"Event", b"Max-Breadth", b"Replaces", b"Refer-To"),
     ],
 )
-def test_what_decides_has_one_value(name):
+def test_duplicate_singleton_header_is_rejected(name):
     lines = b"%b: a\r\n%b: A\r\n" % (name, name)
     with pytest.raises(BadMessage, match="twice"):
         parse(b"ACK sip:h SIP/2.0\r\n" + lines + b"\r\n")
 
 
-def test_a_status_line_has_a_bound():
+def test_status_line_length_is_limited():
     headers = RESPONSE[RESPONSE.index(b"\r\n") :]
     most = bounds.REQUEST_LINE_BYTES - len(b"SIP/2.0 200 ")
     assert parse(b"SIP/2.0 200 " + b"x" * most + headers).status == 200
@@ -355,13 +355,13 @@ BOUNDS = {
 
 
 @pytest.mark.parametrize(("params", "branch"), [(b"", b""), (b";branch=1", b"1")])
-def test_a_branch_from_before_rfc_3261(params, branch):
+def test_rfc_2543_branch_is_accepted(params, branch):
     assert parse(ask().replace(b";branch=z9hG4bK1", params)).branch == branch
 
 
 @pytest.mark.parametrize("name", [b"From", b"To"])
 @pytest.mark.parametrize("value", [b"<sip:a>, <sip:b>", b"<sip:a>;tag=" + b"1" * 256])
-def test_either_party_is_one_address_with_a_tag_within_bounds(name, value):
+def test_from_and_to_need_one_address_and_a_tag_within_the_limit(name, value):
     other = b"To" if name == b"From" else b"From"
     lines = b"v: SIP/2.0/UDP h\r\ni: 1\r\nCSeq: 1 ACK\r\n%b: <sip:c>\r\n" % other
     with pytest.raises(BadMessage, match=f"^{name.decode()}: "):
@@ -369,7 +369,7 @@ def test_either_party_is_one_address_with_a_tag_within_bounds(name, value):
 
 
 @pytest.mark.parametrize("name", BOUNDS)
-def test_bounds_are_met_exactly(name):
+def test_size_limits_are_exact(name):
     most, message, status = BOUNDS[name]
     assert parse(message(most)).uri.host.startswith(b"h")
     with pytest.raises(BadMessage) as caught:

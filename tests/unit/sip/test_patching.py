@@ -38,7 +38,7 @@ def test_response_with_record_route_timestamp_and_body():
     assert made.content_length == len(SDP)
 
 
-def test_response_with_the_via_we_fixed_and_the_tag_that_there_is():
+def test_response_uses_the_fixed_via_and_keeps_an_existing_to_tag():
     to = b"To: <sip:bob@example.com>"
     request = parse(INVITE.replace(to, to + b";tag=t"))
     fixed = top_via_fixed(request, SOURCE)
@@ -49,7 +49,7 @@ def test_response_with_the_via_we_fixed_and_the_tag_that_there_is():
 
 
 @pytest.mark.parametrize("to", [b"<sip:b@c>", b"sip:b@c ;x = 1", b'"B" <sip:b@c>;x'])
-def test_our_tag_comes_last_in_to(to):
+def test_to_tag_is_appended_last(to):
     request = parse(INVITE.replace(b"<sip:bob@example.com>", to))
     assert parse(response(request, 486, b"Busy", b"mine")).header(h.TO) == to + b";tag=mine"
 
@@ -83,7 +83,7 @@ def test_top_via_fixed(params, source, fixed):
     assert parse_via(found).branch == b"z9hG4bK-first"
 
 
-def test_rport_is_filled_in_where_it_stands():
+def test_rport_is_filled_in_place():
     request = parse(INVITE.replace(b"5060;branch", b"5060;rport;branch", 1))
     assert b":5060;rport=40000;received=198.51.100.7;branch=" in top_via_fixed(request, SOURCE)
 
@@ -136,7 +136,7 @@ def test_forwarded_request_changes_only_what_it_must():
     ("line", "given", "left"),
     [(b"Max-Forwards: 70\r\n", -1, 70), (b"Max-Forwards: 70\r\n", 0, 0), (b"", 70, 70)],
 )
-def test_forwarded_request_says_how_many_hops_are_left(line, given, left):
+def test_forwarded_request_sets_max_forwards(line, given, left):
     request = parse(REGISTER.replace(b"Max-Forwards: 70\r\n", line))
     sent = forwarded_request(request, b"sip:x", OURS, b"SIP/2.0/UDP h", given, insert=b"A: b\r\n")
     assert parse(sent).max_forwards == left
@@ -171,12 +171,12 @@ def test_a_line_before_the_first_via_may_be_edited():
     assert (sent.named(b"X-A"), sent.values(h.VIA)[1]) == ([b"new"], b"SIP/2.0/UDP h")
 
 
-def test_a_line_that_is_removed_goes_with_the_white_space_at_its_end():
+def test_removed_header_takes_its_trailing_whitespace_along():
     message = parse(RESPONSE.replace(b"Via:", b"X-A: old \t \r\nVia:", 1))
     assert forwarded_response(message, ((0, None),)) == forwarded_response(parse(RESPONSE))
 
 
-def test_edits_that_collide_or_miss_are_mistakes():
+def test_conflicting_or_out_of_range_edits_raise():
     request = parse(INVITE)
     with pytest.raises(ValueError, match="two edits"):
         forwarded_request(request, b"sip:x", OURS, b"v", 69, 0, b"", ((0, None),))
@@ -206,7 +206,7 @@ def test_forwarded_response_edits():
     assert parse(forwarded_response(message, ((contact, b""),))).header(h.CONTACT) == b""
 
 
-def test_forwarded_response_for_us():
+def test_response_with_only_our_via_cannot_be_forwarded():
     with pytest.raises(BadMessage):
         forwarded_response(parse(response(parse(REGISTER), 200, b"OK")))
 
@@ -227,7 +227,7 @@ def test_ack_and_cancel():
     assert parse(ack_for(sent, refused, 5)).max_forwards == 5
 
 
-# -- Text written piece by piece is the text of its pieces ----------------------------------------
+# -- The Draft buffer concatenates its pieces -----------------------------------------------------
 
 
 PIECES = st.lists(st.one_of(st.binary(max_size=6000), st.integers(0, 2**63)), max_size=12)
@@ -244,9 +244,9 @@ def written(draft: Draft, pieces: list[bytes | int]) -> bytes:
 
 
 @given(PIECES, PIECES)
-def test_pieces_in_their_order(first, then):
+def test_draft_concatenates_pieces_in_order(first, then):
     draft = Draft()
-    for pieces in (first, then):  # the second finds what the first has left
+    for pieces in (first, then):  # the second run reuses the buffer
         expected = b"".join(one if isinstance(one, bytes) else b"%d" % one for one in pieces)
         assert written(draft, pieces) == expected
 
@@ -258,13 +258,13 @@ def test_numbers_at_every_length():
             assert written(draft, [number]) == b"%d" % number
 
 
-def test_a_number_behind_a_full_buffer():
+def test_number_is_appended_to_a_full_buffer():
     for size in range(4070, 4100):
         assert written(Draft(), [bytes(size), 1234567890]) == bytes(size) + b"1234567890"
 
 
 @given(st.binary(max_size=40), st.integers(0, 40), st.integers(0, 40))
-def test_a_part(data, start, end):
+def test_draft_appends_a_slice(data, start, end):
     start, end = min(start, len(data)), min(end, len(data))
     draft = Draft()
     draft.begin()
@@ -272,7 +272,7 @@ def test_a_part(data, start, end):
     assert draft.take() == data[start:end]
 
 
-def test_what_was_taken_stays():
+def test_taken_bytes_are_not_affected_by_buffer_reuse():
     draft = Draft()
     first = written(draft, [b"first"])
     assert written(draft, [b"other"]) == b"other"
@@ -290,7 +290,9 @@ def test_what_was_taken_stays():
         (UDP, b"phone.example.com", None, b""),
     ],
 )
-def test_the_new_way_back_when_a_connection_has_gone(transport, sent_by, place, name):
+def test_response_falls_back_to_the_via_after_the_connection_closed(
+    transport, sent_by, place, name
+):
     gone = address_by(Address.parse(b"192.0.2.7", 40_000), transport, 9)
     data = INVITE.replace(b"UDP 192.0.2.10:5060", b"TCP " + sent_by, 1)
     found = new_way_back(response(parse(data), 200, b"OK", b"t"), gone)

@@ -18,7 +18,7 @@ def refused(data: bytes) -> bytes | None:
     return refusal(data, caught.value, SOURCE)
 
 
-def test_names_what_is_wrong_and_goes_to_where_it_came_from():
+def test_400_names_the_error_and_goes_to_the_source():
     answer = refused(b"\r\n" + REGISTER.replace(b"CSeq: 42 REGISTER", b"CSeq: 42 BYE"))
     assert answer is not None
     made = parse(answer)
@@ -30,7 +30,7 @@ def test_names_what_is_wrong_and_goes_to_where_it_came_from():
 
 
 @pytest.mark.parametrize("name", [b"received", b"Received"])
-def test_a_spoofed_received_is_not_believed(name):
+def test_spoofed_received_is_replaced(name):
     data = REGISTER.replace(b"CSeq: 42", b"CSeq: x")
     data = data.replace(b";rport", b";%b=6.6.6.6;ttl=1" % name)
     answer = refused(data)
@@ -59,7 +59,7 @@ def test_505_and_missing_headers():
         (b"Max-Forwards", b"Via: SIP/2.0/UDP 192.0.2.15;;,;,,\r\nMax-Forwards", b"400"),
     ],
 )
-def test_an_odd_via_does_not_keep_its_sender_in_the_dark(old, new, status):
+def test_request_with_a_malformed_via_still_gets_a_response(old, new, status):
     assert old in REGISTER
     answer = refused(REGISTER.replace(old, new))
     assert answer is not None
@@ -67,7 +67,7 @@ def test_an_odd_via_does_not_keep_its_sender_in_the_dark(old, new, status):
     assert new.partition(b",")[0].partition(b"\r")[0].rstrip(b";") in answer
 
 
-def test_silence():
+def test_no_response_to_bad_acks_responses_or_unusable_vias():
     assert refused(INVITE.replace(b"INVITE", b"ACK").replace(b"CSeq: 1", b"CSeq: x")) is None
     assert refused(RESPONSE.replace(b"CSeq: 1", b"CSeq: x")) is None
     assert refused(REGISTER.replace(b"Via:", b"X:")) is None
@@ -76,7 +76,7 @@ def test_silence():
     assert refusal(REGISTER, BadMessage("x")) is not None
 
 
-def test_all_vias_and_folds_are_repeated_in_order():
+def test_all_vias_are_copied_in_order_and_unfolded():
     data = INVITE.replace(b"CSeq: 1", b"CSeq: x").replace(b"UDP 192.0.2.9", b"UDP\r\n 192.0.2.9")
     answer = refused(data)
     assert answer is not None
@@ -88,14 +88,14 @@ def test_all_vias_and_folds_are_repeated_in_order():
 
 
 @pytest.mark.parametrize("via", [b"SIP/3.0/UDP 192.0.2.1", b"SIP/2.0/UDP 192.0.2.1;;=; ,b"])
-def test_the_refusal_of_an_odd_via_goes_to_the_sender(via):
+def test_rejection_with_a_malformed_via_goes_to_the_source(via):
     answer = refusal(b"OPTIONS sip:a SIP/2.0\r\nVia: %b\r\n\r\n" % via, BadMessage("x"), SOURCE)
     assert answer is not None
     assert refusal_address(answer, SOURCE) is SOURCE
     assert b"\r\nVia: %b\r\n" % via in answer
 
 
-def test_a_refusal_goes_where_the_topmost_via_says():
+def test_rejection_goes_to_the_topmost_via():
     vias = b"Via: SIP/2.0/UDP 198.51.100.7:5070, SIP/2.0/UDP 6.6.6.6\r\nVia: SIP/2.0/UDP 6.6.6.7"
     answer = refusal(b"OPTIONS sip:a SIP/2.0\r\n%b\r\n\r\n" % vias, BadMessage("x"), SOURCE)
     assert refusal_address(answer or b"", SOURCE).hostport == b"198.51.100.7:5070"
@@ -103,7 +103,7 @@ def test_a_refusal_goes_where_the_topmost_via_says():
 
 
 @pytest.mark.parametrize("via", [b"SIP/2.0/TCP 192.0.2.1", b"SIP/2.0/tls 192.0.2.1;;=;"])
-def test_what_came_by_a_connection_is_refused_there(via):
+def test_rejection_uses_the_connection_of_the_request(via):
     source = address_by(SOURCE, TCP, 7)
     answer = refusal(b"OPTIONS sip:a SIP/2.0\r\nVia: %b\r\n\r\n" % via, BadMessage("x"), source)
     assert answer is not None
@@ -143,7 +143,7 @@ FROM_THERE = b";rport=40000;received=198.51.100.7"
         ([b"Via: what is this"], None),
     ],
 )
-def test_what_is_repeated_of_a_request_that_nobody_understands(lines, repeated):
+def test_headers_copied_from_an_unparsable_request(lines, repeated):
     data = b"\r\n".join([b"OPTIONS sip:a SIP/2.0", *lines, b"", b""])
     answer = refusal(data, BadMessage("x"), SOURCE)
     assert (answer and answer.split(b"\r\n")[1:-3]) == repeated

@@ -30,12 +30,12 @@ def found(data: bytes) -> bytes | None:
     "name", [b"Call-ID:", b"CALL-ID:", b"call-id:", b"i:", b"I:", b"i \t:", b"Call-ID\t: \t "]
 )
 @pytest.mark.parametrize("before", [b"", b"\r\n ", b" \r\n\t"])
-def test_as_parse_finds_it(name, before):
+def test_call_id_scan_matches_the_parser(name, before):
     data = REGISTER.replace(b"Call-ID: ", name + before)
     assert found(data) == VALUE == parse(data).call_id
 
 
-def test_not_what_only_looks_like_it():
+def test_call_id_scan_ignores_lookalikes():
     folded = b"Subject: x\r\n Call-ID: no"
     for line in (b"X-Call-ID: no", b"Call-IDs: no", b"Call-To: no", b"ii: no", folded):
         data = REGISTER.replace(b"Via:", line + b"\r\nVia:")
@@ -48,26 +48,27 @@ def test_not_what_only_looks_like_it():
 @pytest.mark.parametrize(
     "data", [b"", b"\r\n", b"\n", b"i:", b"a\ni:", b"a\ni: ", b"\r\n\r\ni: x", b"a\n\ni: x"]
 )
-def test_nothing_to_find(data):
+def test_call_id_scan_without_a_call_id(data):
     assert found(data) is None
     assert call_id_hash(data) == 0
 
 
-def test_far_into_a_large_datagram():
-    for size, call_id in ((65_000, b"far"), (66_000, None)):  # which no datagram has
+def test_call_id_is_found_deep_in_a_large_datagram():
+    # the second is larger than any datagram
+    for size, call_id in ((65_000, b"far"), (66_000, None)):
         data = b"OPTIONS sip:a SIP/2.0\r\nX: " + b"y" * size + b"\r\nCall-ID: far\r\n\r\n"
         assert found(data) == call_id
         assert call_id_hash(data) == (hash_call_id(call_id) if call_id else 0)
 
 
-def test_hash():
+def test_call_id_hash_values():
     assert call_id_hash(REGISTER) == call_id_hash(RESPONSE) == hash_call_id(VALUE)
     assert hash_call_id(b"") == 0x811C9DC5
     assert hash_call_id(b"foobar") == 0xBF9CF968
     assert call_id_hash(b"\r\n\r\n" + REGISTER) == hash_call_id(VALUE)
 
 
-def test_hash_spreads():
+def test_call_id_hash_spreads_over_the_shards():
     shards = {hash_call_id(b"%d@host" % number) & 1023 for number in range(8000)}
     assert len(shards) > 1000
 
@@ -101,7 +102,7 @@ def test_stun_has_two_zero_bits_and_a_length_in_words():
     [b"", bytes(19), b"\x00\x01" + bytes(18), b"\x01\x01\x00\x00\x21\x12\xa4\x42" + bytes(12),
      b"\x00\x01\x00\x04\x21\x12\xa4\x42" + bytes(12)],
 )  # fmt: skip
-def test_other_stun_is_left_alone(data):
+def test_other_stun_messages_get_no_response(data):
     assert stun_binding_response(data, Address.parse(b"192.0.2.1", 1)) == b""
 
 
@@ -122,17 +123,16 @@ def test_other_stun_is_left_alone(data):
         (b"", False),
     ],
 )
-def test_what_needs_no_state(start, alone):
+def test_stateless_requests_are_recognized(start, alone):
     assert stands_alone(start) is alone
 
 
-# -------------------------------------------------------------------------------------------------
-# Which byte may stand where, wherever it stands: long loops look at sixteen bytes at a time.
+# Allowed bytes at every position; long loops process sixteen bytes at a time.
 
 
 PRINTABLE = bytes(range(0x21, 0x7F))
 ALNUM = (string.ascii_letters + string.digits).encode()
-# A line, the place of the byte at hand in it, and the bytes that may be there.
+# Per header: a line with a placeholder for the byte under test, and the bytes allowed there.
 PLACES = {
     "From": (b"From: <sip:%b@example.com>;tag=1", bytes(set(PRINTABLE) - set(b'<>"'))),
     "Call-ID": (b"Call-ID: %b", bytes(set(PRINTABLE) - set(b",;"))),
@@ -148,7 +148,7 @@ LINES = {
     "CSeq": b"CSeq: 1 OPTIONS",
     "Subject": b"Subject: x",
 }
-# Separators with a meaning of their own there, and what depends on the bytes behind it.
+# Bytes to skip: separators with their own meaning, and bytes whose validity depends on the next.
 MEANT = {"Via": b":,; \t[", "To": b";,", "Subject": b"\xc0\xc1\xe0\xf0"}
 
 
@@ -163,7 +163,7 @@ def accepts(name: str, text: bytes, rest: bytes) -> bool:
 
 
 @pytest.mark.parametrize("name", PLACES)
-def test_every_byte(name):
+def test_only_allowed_bytes_are_accepted(name):
     may = PLACES[name][1]
     for byte in range(256):
         if byte in MEANT.get(name, b"") or (name == "Subject" and byte >= 0xC0):
@@ -174,7 +174,7 @@ def test_every_byte(name):
 
 
 @pytest.mark.parametrize("name", PLACES)
-def test_at_every_distance_from_the_end(name):
+def test_invalid_byte_is_found_at_every_distance_from_the_end(name):
     for size in range(1, 36):
         for at in range(size):
             text = b"a" * at + b"\x7f" + b"a" * (size - at - 1)
@@ -184,7 +184,7 @@ def test_at_every_distance_from_the_end(name):
 
 
 @pytest.mark.parametrize("number", [n for n in h.NAMES if b"-" in h.NAMES[n]])
-def test_no_other_byte_is_a_hyphen(number):
+def test_no_other_byte_matches_a_hyphen_in_a_header_name(number):
     for other in b"!%*_+`'~.0A":
         name = h.NAMES[number].replace(b"-", bytes((other,)))
         text = "OPTIONS sip:a@b SIP/2.0\n" + "\n".join(line.decode() for line in LINES.values())
@@ -194,8 +194,7 @@ def test_no_other_byte_is_a_hyphen(number):
         parse(wire(text + "\n" + h.NAMES[number].decode().replace("-", "\r") + ": x\n"))
 
 
-# -------------------------------------------------------------------------------------------------
-# The short way through a Via and an address says what the general scanners say, or nothing.
+# The Via and address fast paths either match the general scanners or fall back to them.
 
 
 MESSAGE = """
@@ -238,7 +237,7 @@ SLOTS["to_at"] = SLOTS["from_at"]
 
 @pytest.fixture(scope="module")
 def general() -> dict[str, ModuleType]:
-    """The parser's sources with the general scanners alone."""
+    """Load the parser sources with the fast paths disabled."""
     modules = load_pure("proxy.sip", ["values", "message"])
     modules["values"]._scan_usual_via = lambda *given: -1
     modules["values"]._scan_usual_addr = lambda *given: False
@@ -251,7 +250,7 @@ def short() -> dict[str, ModuleType]:
 
 
 def texts() -> list[bytes]:
-    """Messages put together at random, most of them as telephones write them."""
+    """Return random messages, most of them in the form that phones send."""
     chance = random.Random(1)
 
     def one(choices: tuple[str, ...]) -> str:
@@ -273,7 +272,7 @@ def texts() -> list[bytes]:
 
 
 def parsed(parse: Callable[[bytes], Any], data: bytes) -> Any:
-    """The message, or status and reason of its refusal."""
+    """Return the parsed message, or the status and reason of its rejection."""
     try:
         return parse(data)
     except BadMessage as error:
@@ -281,7 +280,7 @@ def parsed(parse: Callable[[bytes], Any], data: bytes) -> Any:
 
 
 def read(module: ModuleType, data: bytes) -> object:
-    """What a parser has found, slot by slot; those that belong to an absent parameter are void."""
+    """Return the parser's offsets slot by slot, with None for absent parameters."""
     message = parsed(module.parse, data)
     if isinstance(message, tuple):
         return message
@@ -297,7 +296,7 @@ def read(module: ModuleType, data: bytes) -> object:
     return found
 
 
-def test_both_ways_agree(general, short):
+def test_fast_path_matches_the_general_scanners(general, short):
     accepted = 0
     for data in texts():
         expected = read(general["message"], data)
@@ -306,7 +305,7 @@ def test_both_ways_agree(general, short):
     assert accepted > 500
 
 
-def test_compiled_as_well(general):
+def test_compiled_parser_matches_the_general_scanners(general):
     for data in texts():
         found, expected = parsed(parse, data), parsed(general["message"].parse, data)
         if isinstance(expected, tuple):

@@ -1,4 +1,4 @@
-"""Descriptions of a side that says nothing."""
+"""SDP offers and answers for a leg that sends no media."""
 
 import pytest
 
@@ -11,7 +11,7 @@ OFFER = (
     b"v=0\r\no=- 7 7 IN IP4 198.51.100.7\r\ns=-\r\nc=IN IP4 198.51.100.7\r\nt=0 0\r\n"
     b"m=audio 4000 RTP/SAVP 111 8\r\na=rtpmap:111 opus/48000/2\r\na=crypto:1 first\r\n"
     b"a=crypto:2 second\r\na=ssrc:1 cname:x\r\na=fmtp:111 stereo=1\r\n%b"
-    b"m=video 4002 RTP/AVP 96\r\na=rtpmap:96 VP8/90000\r\na=inactive\r\n"  # a camera that is off
+    b"m=video 4002 RTP/AVP 96\r\na=rtpmap:96 VP8/90000\r\na=inactive\r\n"  # a disabled camera
 )
 
 
@@ -20,11 +20,11 @@ OFFER = (
     [
         (b"", True, "sendrecv"),
         (b"", False, "inactive"),
-        (b"a=sendonly\r\n", True, "inactive"),  # he has put us on hold
+        (b"a=sendonly\r\n", True, "inactive"),  # the peer has put the call on hold
         (b"a=inactive\r\n", False, "inactive"),
     ],
 )
-def test_sound_is_taken_and_all_else_refused(direction, is_heard, answered):
+def test_audio_is_accepted_and_other_streams_are_rejected(direction, is_heard, answered):
     text = silence(OFFER % direction, HERE, 3, is_heard)
     assert text.startswith(b"v=0\r\no=- 1 3 IN IP4 192.0.2.1\r\n")
     audio, video = parse_description(text).streams
@@ -35,7 +35,7 @@ def test_sound_is_taken_and_all_else_refused(direction, is_heard, answered):
     assert b"\r\na=fmtp:111 stereo=1\r\n" in text
 
 
-def test_an_offer_has_what_every_telephone_knows():
+def test_offer_has_the_common_codecs():
     text = silence(b"", address_of(b"2001:db8::1", 5060), 1, False)
     assert text.count(b" IN IP6 2001:db8::1\r\n") == 1
     (audio,) = parse_description(text).streams
@@ -44,11 +44,11 @@ def test_an_offer_has_what_every_telephone_knows():
 
 
 @pytest.mark.parametrize("line", [b"image 4 udptl t38", b"audio 0 RTP/AVP 0", b"audio 4 RTP/AVP"])
-def test_what_has_no_sound_gets_no_answer(line):
+def test_offer_without_usable_audio_gets_no_answer(line):
     assert silence(b"v=0\r\nm=" + line + b"\r\nm=x\r\n", HERE, 1, True) == b""
 
 
-def test_a_stream_that_has_ended_stays_so():
+def test_disabled_stream_stays_disabled():
     offer = b"v=0\r\nm=audio 0 RTP/AVP 0\r\nm=audio 4 RTP/AVP 0\r\na=mid:2\r\n"
     text = silence(offer, HERE, 1, True)
     assert [each.port for each in parse_description(text).streams] == [0, 9]

@@ -28,7 +28,7 @@ def test_parts():
     assert uri.hostport == b"example.com:5071"
 
 
-def test_least():
+def test_minimal_uri():
     uri = parse_uri(b"sip:h")
     assert (uri.user, uri.host, uri.port, uri.params, uri.headers) == (b"", b"h", 0, b"", b"")
     assert (uri.transport, uri.maddr, uri.lr) == (b"", b"", False)
@@ -37,7 +37,7 @@ def test_least():
     assert (uri.scheme, uri.host, uri.maddr, uri.lr) == (b"sip", b"h", b"other", True)
 
 
-def test_a_uri_has_a_bound():
+def test_uri_length_is_limited():
     most = b"sip:".ljust(URI_BYTES, b"h")
     assert parse_uri(most).raw == most
     with pytest.raises(BadMessage) as caught:
@@ -65,13 +65,13 @@ def test_other_schemes(raw):
         (b"sip:a@h;transport=UDP;transport=udp", b"a", 0, False, b"udp"),
     ],
 )
-def test_odd_and_clear(raw, user, port, lr, transport):
+def test_unusual_but_unambiguous_uris_are_accepted(raw, user, port, lr, transport):
     uri = parse_uri(raw)
     assert (uri.user, uri.host, uri.port) == (user, b"h", port)
     assert (uri.lr, uri.transport) == (lr, transport)
 
 
-# RFC 3261 §19.1.4, its examples and those of our own.
+# The examples of RFC 3261 §19.1.4, plus some more.
 EQUAL = [
     (b"sip:%61lice@atlanta.com;transport=TCP", b"sip:alice@AtLanTa.CoM;Transport=tcp"),
     (b"sip:carol@chicago.com", b"sip:carol@chicago.com;newparam=5"),
@@ -146,13 +146,13 @@ def test_aor_key(raw, key):
         assert aor_key(parse_uri(raw), b"home") == b"".join(key.rpartition(b"@")[:2]) + b"home"
 
 
-def test_the_key_of_a_record_that_the_first_version_wrote():
+def test_former_aor_key_matches_the_first_release():
     assert former_aor_key(parse_uri(b"sip:%61%2b@[0::1]:5061")) == b"a%2B@[::1]:5061"
     assert former_aor_key(parse_uri(b"sips:a@H:5061")) == b"a@h"
 
 
 @pytest.mark.parametrize("user", [b"a", b"%61"])
-def test_an_address_of_record_has_a_bound(user):
+def test_aor_length_is_limited(user):
     most = user + b"a" * (AOR_BYTES - len(b"a@h"))
     assert len(aor_key(parse_uri(b"sip:" + most + b"@h"))) == AOR_BYTES
     with pytest.raises(BadMessage, match="too long"):
@@ -177,14 +177,14 @@ def test_escape_round_trip():
         (b"sip:a@b", b"", "is no URI"),
     ],
 )
-def test_parts_that_a_uri_cannot_have(uri, host, fault):
+def test_uri_with_rejects_invalid_parts(uri, host, fault):
     with pytest.raises(ValueError, match=fault):
         uri_with(parse_uri(uri), b"bob", host, None)
     with pytest.raises(ValueError, match="read as something else"):
         uri_with(parse_uri(b"sip:a@b"), b"bob:password", None, None)
 
 
-def test_another_host_goes_without_the_port_of_the_old_one():
+def test_replacing_the_host_drops_the_old_port():
     uri = parse_uri(b"sip:bob@a:5070;x")
     assert uri_with(uri, None, b"B", None) == b"sip:bob@B;x"
     assert uri_with(uri, b"eve", None, None) == b"sip:eve@a:5070;x"
@@ -196,7 +196,7 @@ def test_another_host_goes_without_the_port_of_the_old_one():
     assert uri_with(parse_uri(b"sip:h;x"), b"bob", None, 7) == b"sip:bob@h:7;x"
 
 
-def test_a_host_or_a_machine_of_a_domain_is_found_in_a_contact_without_a_parser():
+def test_names_host_matches_a_host_or_subdomain_without_parsing():
     for value in (b"<sip:bob@203.0.113.7>", b"sip:203.0.113.7:5060", b"<sip:b@203.0.113.7;x>;q=1"):
         assert names_host(value, b"203.0.113.7")
     for value in (b"<sip:b@203.0.113.77>", b"<sip:b@1203.0.113.7>", b"<sip:203.0.113.7@h>", b"*"):

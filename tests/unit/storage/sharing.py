@@ -1,4 +1,4 @@
-"""Nodes with one database among them: tables, registrar and mirrors are real, processes are not."""
+"""Nodes that share one database, with real tables, registrar and mirrors but no processes."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ REGISTER = (
 LEVELS = ("debug", "info", "notice", "warning", "error")
 LOG: Any = SimpleNamespace(**dict.fromkeys(LEVELS, lambda *_, **__: None))
 
-# Of a child: a database that can be cut off by `is_cut`, and the table of phones in it.
+# Given a child process, returns a database that `is_cut` can disconnect, and its location mirror.
 Connect = Callable[[Any], tuple[Any, FollowedTable[Any]]]
 
 
@@ -39,7 +39,7 @@ NO_ROOM = ("row not loaded", {"reason": "location table full", "rows": 15, "capa
 
 
 class Node:
-    """One server's table and its mirror."""
+    """One server's location table and its database mirror."""
 
     def __init__(self, number: int, connect: Connect, folder: Path, capacity: int = 100) -> None:
         self.number, self.connect, self.folder = number, connect, folder
@@ -54,8 +54,8 @@ class Node:
         self.start()
 
     def start(self, is_cut: bool = False) -> None:
-        """A new storage process on the same table."""
-        self.counted: Counter[int | str] = Counter()  # statistics, and signs of life
+        """Simulate a new storage process on the same table."""
+        self.counted: Counter[int | str] = Counter()  # statistics and heartbeats
         counters = SimpleNamespace(add=lambda column, n=1: self.counted.update({column: n}))
         config = SimpleNamespace(
             longest_registration=7_200,
@@ -80,7 +80,7 @@ class Node:
         self.database.is_cut = is_cut
 
     def write(self) -> bool:
-        """What the storage process does in a turn."""
+        """Run one storage loop iteration; return False if the database is unavailable."""
         try:
             if self.mirror.current:
                 self.mirror.hear()
@@ -93,12 +93,12 @@ class Node:
         return True
 
     def look_on(self) -> None:
-        """Find out to the end what the database holds, if that has begun."""
+        """Finish the database scan, if one is in progress."""
         while self.mirror.look_on():
             pass
 
     def users(self) -> set[str]:
-        """Who is registered here."""
+        """Return the users registered on this node."""
         now = int(time.time())
         records, _ = self.table.scan(0, 1_000)
         return {
@@ -109,7 +109,7 @@ class Node:
 
 
 class Network:
-    """Two nodes, their database, phones, and what these were told."""
+    """Two nodes, their database, and the registration state confirmed to the phones."""
 
     def __init__(
         self, connect: Connect, folder: Path, chance: random.Random, through: bool
@@ -117,17 +117,20 @@ class Network:
         self.chance, self.through = chance, through
         self.nodes = [Node(number, connect, folder) for number in (1, 2)]
         self.clock, self.cseq = HybridClock(), 0
-        self.told: dict[str, set[bool]] = {}  # whether a user may be registered, and may be not
+        self.told: dict[str, set[bool]] = {}  # per user: the acceptable values of "is registered"
 
     def phone(self) -> None:
-        """A phone comes or goes, at any node; without an answer both may be so."""
+        """Register or unregister a random user at a random node.
+
+        If the phone gets no response, either state is acceptable.
+        """
         node, user = self.chance.choice(self.nodes), self.chance.choice(USERS)
         comes = self.chance.random() < 0.6
         is_star = not comes and self.chance.random() < 0.5
         self.register(node, user, comes, "*" if is_star else f"<sip:{user}@192.0.2.7>")
 
     def register(self, node: Node, user: str, comes: bool, contact: str) -> None:
-        """One REGISTER."""
+        """Send one REGISTER to `node` and record the acceptable outcome."""
         self.cseq += 1
         request = REGISTER.format(
             user=user, cseq=self.cseq, contact=contact, expires=3_600 if comes else 0
@@ -139,7 +142,7 @@ class Network:
         registrar = Registrar(node.table, rules, self.clock, Faults())
         result = registrar.save(message, source, b"h:1", now_ms)
         assert result.status == 200
-        if node.mirror.current:  # the change ring
+        if node.mirror.current:  # simulate the change ring
             node.mirror.note([f"{user}@example.com".encode()])
         if not self.through or node.write():
             self.told[user] = {comes}
@@ -147,7 +150,7 @@ class Network:
             self.told.setdefault(user, {False}).add(comes)
 
     def trouble(self) -> None:
-        """Something happens to a node."""
+        """Disconnect, reconnect, restart or run a random node."""
         node = self.chance.choice(self.nodes)
         kind = self.chance.randrange(5)
         if kind == 0:
@@ -160,7 +163,7 @@ class Network:
             node.write()
 
     def settle(self) -> None:
-        """All is well again, and everybody has looked."""
+        """Reconnect all nodes and let them synchronize with the database."""
         for node in self.nodes:
             node.database.is_cut = False
         for _ in range(2):

@@ -1,4 +1,4 @@
-"""What errors of MySQL and SQLite mean."""
+"""Classification of database errors, and conversion of database times."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ SLOW = "WITH RECURSIVE x(n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM x) SELECT c
         (1267, Fault.LETTERS),
     ],
 )
-def test_numbers(code, fault):
+def test_mysql_error_codes_are_classified(code, fault):
     error = Exception(code, "words")
     assert fault_of(DBAPIError("", {}, error)) is fault
     assert fault_of(DBAPIError("", {}, error, connection_invalidated=True)) is Fault.AWAY
@@ -57,11 +57,12 @@ def test_numbers(code, fault):
         (1213, "U0001", Fault.STATEMENT),
     ],
 )
-def test_a_trigger_may_use_any_number(code, state, fault):
+def test_trigger_errors_are_classified_by_sqlstate(code, state, fault):
     error, driver = Exception(code, "words"), SimpleNamespace(sqlstate=lambda: state)
     held = SimpleNamespace(invalidated=False, connection=SimpleNamespace(driver_connection=driver))
     tell = make_engine(make_url("mysql://h/x")).dialect.dispatch.handle_error
-    for connection in (None, SimpleNamespace(invalidated=True), held):  # the others know none
+    # only the last one provides an SQLSTATE
+    for connection in (None, SimpleNamespace(invalidated=True), held):
         tell(SimpleNamespace(connection=connection, original_exception=error))
     assert fault_of(DBAPIError("", {}, error)) is fault
 
@@ -72,14 +73,14 @@ def test_a_trigger_may_use_any_number(code, state, fault):
         ("SELECT nobody", Fault.SCHEMA),
         ("SELECT * FROM nowhere", Fault.SCHEMA),
         ("SELECT )", Fault.STATEMENT),
-        ("SELECT ?", Fault.STATEMENT),  # the driver's own words
+        ("SELECT ?", Fault.STATEMENT),  # raised by the driver itself
         ("INSERT INTO numbers VALUES (1), (1)", Fault.STATEMENT),
         ("ATTACH '/nowhere/at/all' AS other", Fault.AWAY),
         ("PRAGMA query_only=1; DELETE FROM numbers", Fault.UNCLEAR),
         (SLOW, Fault.SLOW),
     ],
 )
-def test_what_sqlite_says(statement, fault):
+def test_sqlite_errors_are_classified(statement, fault):
     with closing(sqlite3.connect(":memory:")) as database:
         database.execute("CREATE TABLE numbers (n INTEGER PRIMARY KEY)")
         database.set_progress_handler(lambda: True, 1_000)
@@ -103,18 +104,18 @@ POSTGRESQL = {
 
 
 @pytest.mark.parametrize(("fault", "states"), POSTGRESQL.items())
-def test_what_postgresql_says(fault, states):
+def test_postgresql_sqlstates_are_classified(fault, states):
     errors = [psycopg.errors.lookup(state)() for state in states.split()]
     assert {fault_of(DBAPIError("", {}, each)) for each in errors} == {fault}
 
 
-def test_what_the_driver_of_postgresql_says_itself():
+def test_psycopg_errors_are_classified():
     away = (psycopg.OperationalError("closed"), psycopg.errors.ConnectionTimeout("expired"))
     assert {fault_of(DBAPIError("", {}, each)) for each in away} == {Fault.AWAY}
     assert fault_of(DBAPIError("", {}, psycopg.DataError("NUL"))) is Fault.STATEMENT
 
 
-def test_what_sqlalchemy_says_itself():
+def test_sqlalchemy_errors_are_classified():
     errors = (exc.TimeoutError("with values"), exc.ResourceClosedError())
     assert [fault_of(each) for each in errors] == [Fault.AWAY, Fault.STATEMENT]
     assert sentence(errors[0]) == "TimeoutError"
@@ -134,7 +135,7 @@ def clock(offset: int = 0) -> DatabaseClock:
     return made
 
 
-def test_a_datetime_stands_in_the_zone_of_the_database():
+def test_datetime_uses_the_database_time_zone():
     assert clock().as_time(1_792_890_000) == "2026-10-25 01:00:00"
     assert clock(7_200).as_time(1_792_890_000) == "2026-10-25 03:00:00"
     for offset in (0, 7_200, -12_600):
@@ -142,11 +143,11 @@ def test_a_datetime_stands_in_the_zone_of_the_database():
 
 
 @pytest.mark.parametrize("nothing", [None, "", "0000-00-00 00:00:00", b"\xff", 7, "x" * 99])
-def test_what_is_no_datetime_is_0(nothing):
+def test_invalid_datetime_is_0(nothing):
     assert clock(7_200).as_seconds(nothing) == 0
 
 
-def test_beside_rows_of_opensips_a_datetime_stands_in_the_zone_of_this_machine(tokyo):  # noqa: F811
+def test_datetime_in_opensips_rows_uses_the_local_time_zone(tokyo):  # noqa: F811
     made = clock(7_200)
     made.is_local = True
     assert made.as_time(1_792_890_000) == "2026-10-25 10:00:00"

@@ -1,4 +1,4 @@
-"""What processes say to the one that has the databases, and what it says to them."""
+"""The messages exchanged between the storage process and other processes."""
 
 from __future__ import annotations
 
@@ -36,27 +36,27 @@ CHANGE=31 DIALPLAN=32 ANSWERED=0 UNAVAILABLE=1 FAILED=2 TOO_LARGE=3 TOO_MANY=4 T
         (Part(2**32 - 1, 2, True, [[None, b""], [], [b"bob"]]), encode_part, decode_part),
     ],
 )
-def test_a_message_is_whole_or_none(said, encode, decode):
+def test_message_round_trips_and_truncation_is_rejected(said, encode, decode):
     assert decode(encode(said)) == said
     for end in (3, -1, -4):
         with pytest.raises(ValueError, match="cut short"):
             decode(encode(said)[:end])
 
 
-def test_the_numbers_are_those_that_a_running_version_has():
+def test_kind_and_status_numbers_match_the_released_version():
     said = " ".join(f"{each.name}={each.value}" for kind in (Kind, Status) for each in kind)
     assert set(said.split()) >= set(RELEASED.split())
 
 
-def test_any_column_is_a_field():
+def test_any_column_value_converts_to_a_field():
     fields = [field_of(each) for each in (None, b"\xff", " Zo\xeb ", "\udcff", 0)]
     assert fields == [None, b"\xff", b" Zo\xc3\xab ", b"?", b"0"]
 
 
-def test_a_scheme_has_no_case():
+def test_url_scheme_is_case_insensitive():
     assert product_of("Rediss://h") == product_of("redis://h") != product_of("sqlite:///redis:")
 
 
-def test_no_removal_is_written_before_storage_says_so():
+def test_no_removal_is_settled_until_storage_reports_it():
     pages = (b"", b"{}", b'{"removals_written": {"2": 9}}', b'{"removals_written": {"1": 7}}')
     assert [settled(page, 1) for page in pages] == [0, 0, 0, 7]

@@ -1,4 +1,4 @@
-"""Provisioned rows: which of two nodes' is the later, and in what they differ."""
+"""Replication of provisioned rows: version ordering and detection of differences."""
 
 from __future__ import annotations
 
@@ -46,34 +46,34 @@ def known(*states: tuple[int, KnownRecord]) -> KnownRecords:
     return made
 
 
-def test_a_change_is_later_than_what_it_replaces_whatever_the_clocks_say():
+def test_change_gets_a_higher_version_regardless_of_clocks():
     ahead = next_version(5_000_000, node=2, former=0)
     assert next_version(1_000, node=1, former=ahead) > ahead
 
 
-def test_of_two_changes_at_once_nodes_choose_the_same():
+def test_nodes_pick_the_same_of_two_concurrent_changes():
     one, two = next_version(7, 1, 0), next_version(7, 257, 0)
     assert one != two
     assert known((ALICE, KnownRecord(one, 5, 5))).lacks("subscriber", ALICE, two, 6) == (two > one)
     assert known((ALICE, KnownRecord(two, 6, 6))).lacks("subscriber", ALICE, one, 5) == (one > two)
 
 
-def test_any_change_beats_what_was_there_at_first_and_then_the_lowest_node():
+def test_any_change_beats_initial_rows_and_among_those_the_lowest_node_wins():
     assert first_version(1) > first_version(2) > first_version(257) > first_version(65_535) >= 0
     assert next_version(1, 1, 0) > first_version(1)
 
 
-def test_nodes_with_the_same_rows_are_equal_however_these_came():
+def test_nodes_with_the_same_rows_have_equal_digests():
     one = known((ALICE, KnownRecord(3, 7, 7)))
     other = known((ALICE, KnownRecord(1, 5, 5)), (9, KnownRecord(2, 4, 4)))
     assert one.root != other.root
     assert [*other.differing(one.sums, 0)] == sorted({ALICE >> 51, 9 >> 51})
-    other.put("subscriber", ALICE, KnownRecord(8, 7, 6))  # this database keeps it in another way
-    other.put("subscriber", 9, KnownRecord(5, 0, 0))  # removed: the other never had it
+    other.put("subscriber", ALICE, KnownRecord(8, 7, 6))  # this database stores it differently
+    other.put("subscriber", 9, KnownRecord(5, 0, 0))  # removed; the other node never had it
     assert one.root == other.root
 
 
-def test_buckets_differ_by_which_record_says_what():
+def test_buckets_differ_by_record_key_and_content():
     one = known(
         (1, KnownRecord(1, 5, 5)), (2, KnownRecord(1, 6, 6)), (LARGEST, KnownRecord(1, 7, 7))
     )
@@ -82,43 +82,43 @@ def test_buckets_differ_by_which_record_says_what():
     assert found == [[0, BUCKETS - 1], [BUCKETS - 1]]
 
 
-def test_what_a_database_keeps_in_its_own_way_is_no_change():
+def test_database_normalization_is_not_a_change():
     records = known((1, KnownRecord(1, 5, 6)), (2, KnownRecord(1, 5, 6)), (3, KnownRecord(1, 5, 6)))
     assert records.changed("subscriber", range(1, 6), {1: 6, 2: 5, 4: 9}) == [2, 3, 4]
 
 
-def test_rows_add_up_to_what_a_column_holds_also_if_they_are_equal():
+def test_row_checksums_add_up_within_column_range_even_if_equal():
     assert [added(5, 5), added(LARGEST - 1, 3)] == [10, 2]
     assert sum_of(["a"], ["\udcfe"]) != sum_of(["a"], ["\udcff"]), "bytes that are no text"
 
 
-def test_what_is_the_same_is_not_wanted_again():
+def test_identical_record_is_not_requested_again():
     assert not known((ALICE, KnownRecord(3, 7, 7))).lacks("subscriber", ALICE, 99, 7)
     later = [known((ALICE, KnownRecord(3, 7, 7))).lacks("subscriber", ALICE, v, 6) for v in (3, 4)]
     assert later == [False, True]
 
 
-def test_a_new_column_that_is_empty_makes_no_other_row():
+def test_new_empty_column_does_not_change_the_checksum():
     assert sum_of(["a", "b"], ["x", ""]) == sum_of(["a"], ["x"]) == sum_of(["a", "b"], ["x", None])
     assert sum_of(["a", "b"], ["x", 0]) != sum_of(["a"], ["x"])
 
 
-def test_each_letter_of_each_column_counts():
-    """A password may change in its case alone, and two addresses differ in their last column."""
+def test_every_character_of_every_column_affects_the_checksum():
+    """A password may change only in case, and two addresses only in their last column."""
     rows = [["10.0.0.1", 1, 32, 5060, last] for last in ("udp", "UDP", "udp ", "tcp")]
     assert len({sum_of(KEYS["address"], row) for row in rows}) == len(rows)
     assert number_of("address", rows[0]) != number_of("address", rows[-1])
 
 
-def test_half_a_table_does_not_go_at_once():
+def test_loss_of_over_half_a_table_is_flagged_as_sudden():
     assert is_sudden(gone=100_000, left=0)
     assert not is_sudden(gone=100, left=100_000)
     assert [is_sudden(gone=gone, left=0) for gone in (20, 21)] == [False, True]
     assert [is_sudden(gone=1_000, left=left) for left in (999, 1_000)] == [True, False]
 
 
-def test_nodes_of_other_versions_mean_the_same():
-    """Or each would ask the other for everything, for ever."""
+def test_checksums_match_those_of_other_versions():
+    """Otherwise the nodes would request everything from each other forever."""
     assert number_of("dispatcher", ["sip:a", 1]) == 5010614639451394890
     assert sum_of(["a", "b"], ["x", 1]) == 8652219469151980827
     assert mark_of(USUAL) == 3396365456075470781
@@ -131,7 +131,7 @@ def test_each_number_is_in_one_bucket():
     assert all(one[1] + 1 == other[0] for one, other in pairwise(edges))
 
 
-def test_messages_say_what_was_said():
+def test_messages_round_trip():
     sums = known((ALICE, KnownRecord(3, 7, 7))).sums
     mark = mark_of(USUAL)
     rows = [[name, None, *range(10)] for name in ("alice", "bob", "carol")]
@@ -143,7 +143,7 @@ def test_messages_say_what_was_said():
     assert mark_of(reversed(USUAL)) == mark != mark_of(USUAL[1:])
 
 
-def test_values_travel_as_databases_take_them():
+def test_values_are_sent_in_a_form_that_databases_accept():
     row = [datetime.fromisoformat("2026-01-02T03:04:05"), Decimal("0.50"), b"a\xff"]
     sent = Answer({"t": ["a", "b", "c"]}, [Record("t", [7], LARGEST, LARGEST, [row])], 0)
     plain = ["2026-01-02 03:04:05", "0.50", "a\ufffd"]
@@ -170,6 +170,6 @@ def test_values_travel_as_databases_take_them():
         ),
     ],
 )
-def test_a_message_that_is_none_is_refused(message):
+def test_invalid_message_is_rejected(message):
     with pytest.raises(ValueError, match=r"."):
         decode(message)

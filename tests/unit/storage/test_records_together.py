@@ -1,4 +1,4 @@
-"""Several records in one turn with a key-value store: what befalls one keeps no other out."""
+"""Batches of records for a key-value store: a problem with one does not block the others."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def node(server, tmp_path) -> Node:
 
 
 def keep(node: Node, key: bytes, *ages_s: int) -> None:
-    """Contacts that were registered here so long ago."""
+    """Store local contacts that were registered `ages_s` seconds ago."""
     bindings = [contact(b"%d" % age_s, age_s, 900) for age_s in ages_s]
     assert commit_bindings(node.table, key, node.table.snapshot(key)[1], bindings)
     node.mirror.note([key])
@@ -38,14 +38,14 @@ def counts(server: Server) -> list[int]:
     return [len(decode(record_in(text))) for _, text in sorted(server.serving.documents.items())]
 
 
-def test_older_contacts_of_several_users_are_written_beside_one_that_lost_a_race(node, server):
+def test_batch_is_written_although_one_record_lost_a_race(node, server):
     put(server, contact(b"a", 9, 900)), put(server, contact(b"a", 9, 900), key=BOB), node.write()
     put(server, contact(b"a", 9, 900), key=CAROL)
     keep(node, ALICE, 50), keep(node, BOB, 50), keep(node, CAROL, 50), node.mirror.flush()
     assert counts(server) == [2, 2, 2]
 
 
-def test_records_that_somebody_holds_lose_nothing_and_keep_no_other_out(node, server):
+def test_locked_records_lose_nothing_and_block_no_others(node, server):
     table, keys = node.table, (ALICE, BOB)
     stripes = {table.hash_of(key) & table.stripe_mask: key for key in keys}
     for key in keys:
@@ -61,15 +61,13 @@ def test_records_that_somebody_holds_lose_nothing_and_keep_no_other_out(node, se
     assert {fields["key"] for _, fields in node.errors} == {ALICE, BOB}
 
 
-def test_a_later_state_that_has_run_out_ends_a_contact(node, server):
+def test_newer_expired_state_removes_a_contact(node, server):
     keep(node, ALICE, 50), node.write()
     put(server, contact(b"50", 9, -1)), node.write()
     assert node.table.count == 0
 
 
-def test_a_new_store_is_told_the_whole_table_and_removals_count_as_no_phones(
-    node, server, monkeypatch
-):
+def test_new_store_gets_the_whole_table_and_tombstones_are_not_counted(node, server, monkeypatch):
     monkeypatch.setattr("workers.storage.mirrored_table.BATCH", 1)
     for number in range(9):
         keep(node, b"u%d" % number, 50)
@@ -79,7 +77,7 @@ def test_a_new_store_is_told_the_whole_table_and_removals_count_as_no_phones(
     assert counts(server) == [1] * 10
 
 
-def test_a_removal_lasts_as_long_as_a_sleeping_phone_may(node, server):
+def test_tombstone_lasts_as_long_as_the_longest_push_registration(node, server):
     node.mirror.child.config.longest_registration = 90_000
     put(server, contact(b"a", 80_000, -1, REMOVED)), node.write()
     assert node.table.count == 1

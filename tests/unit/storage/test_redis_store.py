@@ -1,4 +1,4 @@
-"""What a real Redis server is told and asked, without any node."""
+"""The Redis store against a real Redis server, without a node."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def document(number: int, ends_at: int = 0) -> Document:
     return Document(version, BEGINS + version, ends_at)
 
 
-def test_more_documents_than_one_answer_holds_are_written_found_and_told_of(redis_server):  # noqa: F811
+def test_more_documents_than_one_batch_are_written_scanned_and_announced(redis_server):  # noqa: F811
     store, url = Store(redis_server.address(), LOG), redis_server.address()
     assert setup.create(url) == setup.upgrade(url) == []
     assert (store.knock(), store.connect()) == ("", redis_server.do("INFO")["run_id"])

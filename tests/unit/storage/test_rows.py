@@ -58,7 +58,7 @@ AOR = b"alice@example.com"
 
 @dataclass
 class Fresh:
-    """A binding in which everything is set."""
+    """A factory for test bindings with version, expiry and q-value set."""
 
     @staticmethod
     def binding(contact: bytes = b"sip:a@b", version: int = 5) -> Binding:
@@ -84,7 +84,7 @@ def reader() -> RowReader:
 )
 @example([b"\0\xe9\0"] * 7, 5, 2**31 - 1, 2, 1)
 @example([b"a"] * 7, 0, 0, 0, 1)
-def test_a_binding_comes_back_from_its_row(texts, q, number, flags, version):
+def test_binding_round_trips_through_its_row(texts, q, number, flags, version):
     binding = Fresh.binding(texts[0], version)
     binding.call_id = texts[1] or b"x"
     binding.path, binding.user_agent, binding.socket = texts[2], texts[3], b"h:1"
@@ -101,7 +101,7 @@ def test_a_binding_comes_back_from_its_row(texts, q, number, flags, version):
     assert kept_of(row) == NOTHING, "none of our keys passes for somebody else's"
     for column, width in WIDTHS.items():
         assert row[column] is None or len(row[column]) <= width
-    row["q"] = row["q"] and round(row["q"], 2)  # as the column has it
+    row["q"] = row["q"] and round(row["q"], 2)  # the column's precision
     assert reader().binding(row) == (AOR, binding)
     plain = plain_row(row)
     assert all(str(value).isascii() for value in plain.values())
@@ -109,7 +109,7 @@ def test_a_binding_comes_back_from_its_row(texts, q, number, flags, version):
     assert version_of(row["kv_store"]) == version_of(plain["kv_store"]) == version
 
 
-def test_a_row_is_what_opensips_would_have_written():
+def test_row_matches_the_opensips_format():
     binding = Fresh.binding()
     binding.received, binding.flags, binding.cseq = b"203.0.113.1:99", BEHIND_NAT, 2**31
     binding.socket, binding.instance, binding.origin = b"192.0.2.1:5060", b"<urn:1>", 2
@@ -140,7 +140,7 @@ def test_a_row_is_what_opensips_would_have_written():
     assert columns == {**WIDTHS, "contact": None}
 
 
-def test_who_has_no_domain_in_his_row():
+def test_row_without_a_domain():
     row = location_row(b"alice", Fresh.binding(), 7, as_time)
     assert (row["domain"], reader().aor(row)) == (None, b"alice")
     without_domains = RowReader(b"default.example", int, names_domains=False)
@@ -149,7 +149,7 @@ def test_who_has_no_domain_in_his_row():
 
 
 @pytest.mark.parametrize(("flags", "kept"), [(0x3FFF, 0x7FFE), (0x4000, 0), (2**31 - 1, 0x7FFE)])
-def test_no_flags_in_a_row_remove_its_contact(flags, kept):
+def test_row_flags_never_mark_a_contact_as_removed(flags, kept):
     former = location_row(AOR, Fresh.binding(), 7, as_time) | {"flags": flags}
     assert reader().binding(former)[1].flags == kept
     binding = Fresh.binding()
@@ -157,7 +157,7 @@ def test_no_flags_in_a_row_remove_its_contact(flags, kept):
     assert reader().binding(location_row(AOR, binding, 7, as_time))[1].flags == kept
 
 
-def test_a_domain_is_the_same_however_it_is_written():
+def test_row_domain_ignores_case_and_a_trailing_dot():
     row = location_row(AOR, Fresh.binding(), 7, as_time)
     user, _, domain = AOR.decode().partition("@")
     others = {"username": user, "domain": f"{domain.upper()}.", "kv_store": None}
@@ -165,7 +165,7 @@ def test_a_domain_is_the_same_however_it_is_written():
 
 
 @pytest.mark.parametrize("key", [b"a@b@c", b"tel:+49", b"example.com", b"\xff\xfe@x", b"u" * 250])
-def test_every_address_of_record_comes_back(key):
+def test_every_aor_round_trips(key):
     row = location_row(key, Fresh.binding(), 7, as_time)
     assert reader().aor(row) == key
     assert "@" not in (row["domain"] or "")
@@ -185,7 +185,7 @@ ODD_TEXTS += [json.dumps({"_st": 5, "_la": later}) for later in ("{", '{"a":1}',
 
 @given(st.lists(st.text(max_size=50), max_size=1))
 @example(ODD_TEXTS)
-def test_nothing_in_kv_store_upsets_the_reader(texts):
+def test_reader_tolerates_any_kv_store_content(texts):
     row = location_row(AOR, Fresh.binding(), 7, as_time)
     row |= {"methods": "x", "q": None, "cseq": None, "expires": -5, "last_modified": "-5"}
     for row["kv_store"] in texts:
@@ -198,7 +198,7 @@ def test_nothing_in_kv_store_upsets_the_reader(texts):
 @pytest.mark.parametrize(
     ("column", "values"),
     [
-        # what is no number is over, for nobody is registered for ever by a slip of the pen
+        # A non-numeric value counts as expired, so that a typo cannot create a permanent binding.
         ("expires", [(None, 0), (-5, 0), ("7", 7), ("soon", 1), (2**40, 2**32 - 1)]),
         ("cseq", [(None, 0), (-5, 0), ("7", 7), ("soon", 0), (2**40, 2**31 - 1)]),
         ("methods", [(None, 2**32 - 1), (5, 5), (-1, 0)]),
@@ -209,16 +209,16 @@ def test_nothing_in_kv_store_upsets_the_reader(texts):
         ("user_agent", [(None, b""), (b"\xff", b"\xff"), ("Zoë", "Zoë".encode()), (5, b"5")]),
     ],
 )
-def test_whatever_a_column_holds_becomes_a_value(column, values):
+def test_any_column_content_is_converted_to_a_value(column, values):
     row = location_row(AOR, Fresh.binding(), 7, as_time)
     found = [getattr(reader().binding({**row, column: value})[1], column) for value, _ in values]
     assert found == [meant for _, meant in values]
 
 
 @pytest.mark.parametrize("user", ["", "alice@"])
-def test_a_row_of_opensips_behind_nat(user):
+def test_opensips_row_for_a_contact_behind_nat(user):
     row = location_row(AOR, Fresh.binding(), 7, as_time)
-    row |= {"kv_store": None, "domain": None, "flags": 4}  # which mean something to it alone
+    row |= {"kv_store": None, "domain": None, "flags": 4}  # flags that only OpenSIPS uses
     flagged = reader().binding({**row, "cflags": "OTHER NAT"})[1]
     assert flagged.flags == BEHIND_NAT
     assert reader().binding({**row, "cflags": "NO_NAT"})[1].flags == 0
@@ -239,7 +239,7 @@ def test_a_tombstone_removes_what_is_older():
         assert is_removed_by(each, Fresh.binding(b"sip:other", 4)) == (each.contact == b"*")
 
 
-def test_contact_ids_differ_and_fit():
+def test_contact_ids_are_unique_and_in_range():
     ids = set(contact_ids(b"a@b", [(b"sip:%d" % n, b"") for n in range(1_000)]))
     ids |= {contact_id(b"a@b%d" % n, b"sip:1") for n in range(1_000)}
     ids |= {contact_id(b"a@", b"bsip:1"), contact_id(b"a@b", b"sip:1", b"call")}
@@ -248,8 +248,8 @@ def test_contact_ids_differ_and_fit():
     assert len({each >> 14 for each in contact_ids(b"a@b", [(b"sip:1", b""), (b"x", b"")])}) == 1
 
 
-def test_contacts_that_look_alike_have_numbers_of_their_own():
-    """These two have the last number that a user's contact may have."""
+def test_colliding_contacts_get_distinct_ids():
+    """Both contacts hash to the highest per-user contact number."""
     last, first = contact_ids(b"a@b", [(b"sip:13085", b""), (b"sip:38488", b"")])
     assert (last & 0x3FFF, first & 0x3FFF) == (0x3FFF, 0)
     assert last >> 14 == first >> 14
@@ -264,17 +264,17 @@ def test_contacts_that_look_alike_have_numbers_of_their_own():
         (b"desk@example.com", 3539970044601567928),
     ],
 )
-def test_a_contact_id_begins_as_opensips_wants_it(aor, identity):
+def test_contact_id_prefix_matches_opensips(aor, identity):
     assert contact_id(aor, b"sip:1") >> 46 == identity >> 46
 
 
-def test_opensips_hashes_bytes_with_a_sign():
+def test_opensips_hash_treats_bytes_as_signed():
     assert opensips_hash(b"answered@example.com") & 4_095 == 8436921820443 >> 32
     assert opensips_hash("zoë@example.com".encode()) & 0xFFFF == 60292
     assert opensips_hash(b"") == 0
 
 
-def test_later_fields_of_earlier_versions_are_read():
+def test_extension_fields_written_by_earlier_versions_are_read():
     row = location_row(AOR, Fresh.binding(), 7, as_time)
     row["kv_store"] = row["kv_store"][:-1] + r',"_la":"\u0005since\n\u00001790000000"}'
     assert reader().binding(row)[1].later == {b"since": b"1790000000"}
@@ -283,8 +283,8 @@ def test_later_fields_of_earlier_versions_are_read():
     assert reader().binding(location_row(AOR, binding, 7, as_time))[1].later == binding.later
 
 
-def test_what_opensips_has_changed_counts():
-    """It writes kv_store anew in the order of the names, and says in the columns what is new."""
+def test_changes_made_by_opensips_take_precedence():
+    """OpenSIPS rewrites kv_store in key order and puts its new values in the columns."""
     binding = Fresh.binding(b"sip:a@b", version=7 << 40)
     binding.q, binding.received, binding.user_agent = 333, b"192.0.2.1:5060", b"Desk\0"
     row = location_row(AOR, binding, 7, as_time)
@@ -304,7 +304,7 @@ def test_what_opensips_has_changed_counts():
     assert reader().binding(row | {"contact": "sip:moved"})[1].contact == b"sip:moved"
 
 
-def test_columns_of_opensips_alone_come_back():
+def test_opensips_only_columns_are_preserved():
     kept = KeptParts()
     row = location_row(AOR, Fresh.binding(), 7, as_time)
     assert (row["q"], row["flags"], row["cflags"]) == (0.5, 0, None)
@@ -348,13 +348,13 @@ def test_each_contact_keeps_its_own_columns():
         ({"flags": 4, "kv_store": '{"ü":1,"b":2}'}, 6, '"_fl":"6","\\u00fc":1,"b":2}'),
     ],
 )
-def test_nothing_but_what_opensips_has_said_is_added_to_a_row(theirs, flags, end):
+def test_only_values_set_by_opensips_are_restored_to_a_row(theirs, flags, end):
     kept, binding = KeptParts(), Fresh.binding()
     binding.flags = flags
     row = location_row(AOR, binding, 7, as_time)
     kept.note(AOR, row | {"kv_store": None} | theirs)
     binding.flags = 0
-    kept.restore(AOR, [location_row(AOR, binding, 7, as_time)])  # it was written with others before
+    kept.restore(AOR, [location_row(AOR, binding, 7, as_time)])  # an earlier write with other flags
     again = dict(row)
     kept.restore(AOR, [again])
     assert again["kv_store"].endswith(end)
@@ -362,7 +362,7 @@ def test_nothing_but_what_opensips_has_said_is_added_to_a_row(theirs, flags, end
     assert reader().binding(again)[1].flags == flags
 
 
-def test_keys_of_others_are_told_from_ours():
+def test_foreign_kv_store_keys_are_distinguished_from_ours():
     theirs = {"color": 7, "_mood": "calm", "xcontact": "b"}
     row = location_row(AOR, Fresh.binding(), 7, as_time)
     row["kv_store"] = json.dumps({"_on": "1", "_fl": "0", "_callid": "c", **theirs})
@@ -376,9 +376,9 @@ def test_keys_of_others_are_told_from_ours():
         ("Zoë".encode(), True),
         (b"a" * 255, True),
         ("ë".encode() * 255, True),
-        (b"Desk ", False),  # a CHAR ends before its blanks
+        (b"Desk ", False),  # CHAR columns drop trailing spaces
         ("Zoë ".encode(), False),
-        (b"De\0sk", False),  # PostgreSQL refuses the row
+        (b"De\0sk", False),  # PostgreSQL rejects the row
         ("Zoë\0".encode(), False),
         (b"a" * 256, False),
         ("ë".encode() * 256, False),
@@ -386,7 +386,7 @@ def test_keys_of_others_are_told_from_ours():
         (b"Zo\xeb ", False),
     ],
 )
-def test_what_a_column_would_lose_is_kept_beside_it(value, is_whole):
+def test_value_that_a_column_would_alter_is_also_stored_in_kv_store(value, is_whole):
     more: dict[str, str] = {}
     text = fitting("user_agent", value, more)
     assert len(text) <= 255
@@ -420,7 +420,7 @@ FIELDS = st.lists(st.none() | st.binary(max_size=50), max_size=5)
 
 
 @given(FIELDS, st.lists(FIELDS, max_size=5))
-def test_questions_and_answers_come_back(fields, rows):
+def test_storage_queries_and_results_round_trip(fields, rows):
     question = StorageQuery(10, 3, 2**32 - 1, fields)
     assert decode_question(encode_question(question)) == question
     part = Part(7, 1, True, rows)
@@ -428,7 +428,7 @@ def test_questions_and_answers_come_back(fields, rows):
 
 
 @given(st.binary(max_size=60))
-def test_garbage_is_no_question(data):
+def test_random_bytes_raise_only_value_error(data):
     for decode in (decode_question, decode_part):
         try:
             decode(data)
@@ -467,7 +467,7 @@ def store(table: LocationTable, *bindings: Binding, key: bytes = AOR) -> None:
     assert commit_bindings(table, key, stamp, made)
 
 
-def test_a_digest_tells_everything_but_what_a_refresh_changes():
+def test_digest_covers_every_field_that_a_refresh_leaves_unchanged():
     fresh = rest(binding())
     assert fresh
     for name in ("version", "modified", "expires", "cseq"):
@@ -489,7 +489,7 @@ def test_a_digest_tells_everything_but_what_a_refresh_changes():
     assert rest_of(b"nonsense") == 0
 
 
-def test_a_refresh_says_what_the_row_has_and_will_have(table):
+def test_refresh_update_has_the_old_and_new_row_version(table):
     store(table, binding())
     known = {AOR: KnownRows((99, 5), rest(binding()))}
     assert sort_out([AOR], table, known, NODE, str) == ([], {}, []), "nothing has changed"
@@ -501,7 +501,7 @@ def test_a_refresh_says_what_the_row_has_and_will_have(table):
     assert sort_out([AOR], table, known, NODE, str) == ([row], after, [])
 
 
-def test_each_refresh_has_its_own_time_and_what_was_told_stays_known(table):
+def test_refreshes_keep_their_own_time_and_the_recorded_removals(table):
     known = {}
     for number, (version, origin) in enumerate(((5, NODE), (6, 1), (6, NODE), (6, NODE)), -2):
         made = binding()
@@ -515,7 +515,7 @@ def test_each_refresh_has_its_own_time_and_what_was_told_stays_known(table):
 
 
 @pytest.mark.parametrize("why", ["unknown", "digest", "changed", "removed", "elsewhere", "second"])
-def test_what_is_no_plain_refresh_takes_the_long_way(table, why):
+def test_anything_but_a_plain_refresh_takes_the_slow_path(table, why):
     again = binding()
     again.version = 6
     known = {AOR: KnownRows((99, 5), rest(binding()))}
@@ -536,7 +536,7 @@ def test_what_is_no_plain_refresh_takes_the_long_way(table, why):
     assert sort_out([AOR], table, known, NODE, str) == ([], {}, [(AOR, payload)])
 
 
-# -- What is written, deleted and taken over where a table and a database differ ------------------
+# -- Rows written, deleted and loaded when the table and the database differ ----------------------
 
 
 ONE, TWO = contact_id(AOR, b"sip:1"), contact_id(AOR, b"sip:2")
@@ -558,7 +558,7 @@ def differs(known: KnownRows | None, *bindings: Binding) -> Difference | None:
     return difference(AOR, known, list(bindings), str, by_call_id=False)
 
 
-def test_only_what_has_changed_is_written():
+def test_only_changed_bindings_are_written():
     first = differs(None, bound(b"sip:1", 5), bound(b"sip:2", 9))
     assert first is not None
     assert [row["contact"] for row in first.rows] == ["sip:1", "sip:2"]
@@ -575,7 +575,7 @@ def test_only_what_has_changed_is_written():
     ("home", "domain", "name"),
     [(b"", "example.com", AOR), (b"example.com", None, b"alice"), (b"x", "example.com", b"alice")],
 )
-def test_rows_for_an_opensips_that_does_without_domains(home, domain, name):
+def test_rows_for_opensips_without_use_domain(home, domain, name):
     found = difference(AOR, None, [bound()], str, by_call_id=False, home=home)
     assert found is not None
     (row,) = found.rows
@@ -585,7 +585,7 @@ def test_rows_for_an_opensips_that_does_without_domains(home, domain, name):
     assert gone.deleted == {row["contact_id"]: 5, former_id(AOR, b"sip:1"): 5}
 
 
-def test_where_call_ids_tell_contacts_apart_they_number_the_rows():
+def test_call_id_is_part_of_the_contact_id_when_matching_by_call_id():
     found = difference(AOR, None, [bound()], str, by_call_id=True)
     assert found is not None
     assert found.known == KnownRows((contact_id(AOR, b"sip:1", b"call"), 5))
@@ -600,16 +600,17 @@ REMOVED_ROWS = {ONE: 7, FORMER: 7}
 @pytest.mark.parametrize(
     ("known", "bindings", "found"),
     [
-        (KNOWN, [bound(b"sip:2", 9)], ([], {ONE: 5}, [], KnownRows((TWO, 9)))),  # it has run out
+        (KNOWN, [bound(b"sip:2", 9)], ([], {ONE: 5}, [], KnownRows((TWO, 9)))),  # expired
         (KNOWN, [], ([], {ONE: 5, TWO: 9}, [], None)),
         (KNOWN, [STAR], ([], {ONE: 20, TWO: 20}, [STAR], KnownRows((), told=20))),
         (KnownRows((ONE, 5)), [GONE], ([], REMOVED_ROWS, [GONE], TOLD)),
-        (None, [GONE], ([], REMOVED_ROWS, [GONE], TOLD)),  # others may have written it
-        (TOLD, [GONE], None),  # the database has been told
-        (None, [removed(b"", 7)], ([], {}, [removed(b"", 7)], TOLD)),  # a flow names no contact
+        (None, [GONE], ([], REMOVED_ROWS, [GONE], TOLD)),  # other nodes may have written the row
+        (TOLD, [GONE], None),  # the removal is already recorded
+        # a flow tombstone has no contact
+        (None, [removed(b"", 7)], ([], {}, [removed(b"", 7)], TOLD)),
         (KnownRows((), told=3), [removed(b"sip:2", 3), GONE], ([], REMOVED_ROWS, [GONE], TOLD)),
         (KnownRows((TWO, 9), told=7), [GONE], ([], {TWO: 9}, [], TOLD)),
-        # a flow of the phone goes on at this contact
+        # Another flow of the phone still uses this contact.
         (
             KnownRows((ONE, 5)),
             [bound(), GONE],
@@ -617,24 +618,24 @@ REMOVED_ROWS = {ONE: 7, FORMER: 7}
         ),
     ],
 )
-def test_what_has_gone_is_deleted_unless_it_was_refreshed_later(known, bindings, found):
+def test_removed_binding_is_deleted_unless_refreshed_later(known, bindings, found):
     assert differs(known, *bindings) == found
 
 
-def test_rows_that_another_program_numbered_stay_as_they_are():
+def test_rows_with_foreign_ids_are_kept_until_they_change():
     assert differs(KnownRows((77, 5)), bound()) is None
     changed = differs(KnownRows((77, 5)), bound(version=6))
     assert changed is not None
     assert (changed.deleted, changed.known) == ({77: 5}, KnownRows((ONE, 6)))
 
 
-def test_a_row_from_the_future_does_not_stand_in_the_way():
+def test_row_with_a_future_version_is_replaced():
     found = differs(KnownRows((ONE, 99)), bound(version=6))
     assert found is not None
     assert (len(found.rows), found.deleted) == (1, {ONE: 99})
 
 
-def test_after_an_uncertain_transaction_all_is_written_again():
+def test_all_rows_are_rewritten_after_an_in_doubt_transaction():
     before, after = KnownRows((ONE, 5, TWO, 5), rest=3, told=2), KnownRows((TWO, 9, 7, 4), told=9)
     believed = uncertain(before, after)
     assert believed.versions == {ONE: 5, TWO: 9, 7: 4}
@@ -645,17 +646,18 @@ def test_after_an_uncertain_transaction_all_is_written_again():
     assert uncertain(None, None) == KnownRows((), IN_DOUBT)
 
 
-# What the table has, rows that are read, and what it has then; None: the same.
+# The table's bindings, the rows read, and the merged result (None if unchanged).
 # fmt: off
 MERGED = [
-    ([bound(version=6)], [bound(version=5)], None),  # the later state counts, whoever has it
+    ([bound(version=6)], [bound(version=5)], None),  # the later version wins on either side
     ([bound(version=5)], [bound(version=6)], [bound(version=6)]),
     ([], [bound()], [bound()]),
     ([bound()], [bound(b"sip:2")], [bound(), bound(b"sip:2")]),
-    ([], [bound(expires=999)], None),  # it has run out,
+    ([], [bound(expires=999)], None),  # expired
     ([bound(expires=5_000)], [bound(version=6, expires=999)], [bound(version=6, expires=999)]),
-    ([removed(version=5)], [bound(version=5)], None),  # what was removed does not come back,
-    ([removed(version=4)], [bound(version=5)], [bound(version=5)]),  # unless it registered later
+    ([removed(version=5)], [bound(version=5)], None),  # a removed binding is not resurrected
+    # unless it was registered later
+    ([removed(version=4)], [bound(version=5)], [bound(version=5)]),
     ([removed(version=9)], [bound(b"sip:2")], [removed(version=9), bound(b"sip:2")]),
     ([removed(b"*", 5)], [bound(version=5), bound(b"sip:2", 4)], None),
     ([removed(b"*", 5)], [bound(), bound(b"sip:2", 6)], [removed(b"*", 5), bound(b"sip:2", 6)]),
@@ -664,5 +666,5 @@ MERGED = [
 
 
 @pytest.mark.parametrize(("stored", "rows", "merged"), MERGED)
-def test_rows_are_merged_into_what_the_table_has(stored, rows, merged):
+def test_loaded_rows_are_merged_into_the_table(stored, rows, merged):
     assert merge_loaded(stored, rows, 1_000, lambda a, b: a.contact == b.contact) == merged

@@ -1,6 +1,6 @@
-"""Nodes with one key-value store among them, which is cut off, forgets, and is replaced.
+"""Nodes sharing a key-value store that gets disconnected, loses data and fails over.
 
-The store is one of ours, in memory: what another product has to do is all here.
+The store is an in-memory fake, which shows everything that a real backend has to implement.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ ALICE = b"alice@example.com"
 
 
 class Contents:
-    """What a server holds; a copy of it is a replica."""
+    """The data of one store server; a copy of it is a replica."""
 
     def __init__(self, other: Contents | None = None) -> None:
         self.documents = {} if other is None else dict(other.documents)
@@ -43,7 +43,7 @@ class Contents:
 
 
 class Server:
-    """Whoever serves just now, and a replica that lags behind."""
+    """A fake store: the current primary and a lagging replica."""
 
     def __init__(self) -> None:
         self.serving = Contents()
@@ -57,7 +57,7 @@ class Server:
 
 
 class MemoryStore(RecordStore):
-    """The connection of one node."""
+    """One node's connection to the fake store."""
 
     errors = (ConnectionError,)
 
@@ -66,7 +66,7 @@ class MemoryStore(RecordStore):
         self.server = server
         self.is_cut = False
         self.loses_answers = False
-        self.has_news = True  # or it has forgotten some
+        self.has_news = True  # False if the change log has lost entries
         self.most_news = 1_000
         self.told: Contents | None = None
 
@@ -158,7 +158,7 @@ def users_in(server: Server) -> set[str]:
 
 
 def contact(name: bytes, age_s: int, left_s: int, flags: int = 0) -> Binding:
-    """One that another node has changed so long ago."""
+    """Return a binding that another node changed `age_s` seconds ago."""
     made, now = Binding(b"sip:%b@192.0.2.7" % name, b"1"), int(time.time())
     made.version, made.origin, made.flags = (now - age_s) * 65_536_000, 2, flags
     made.modified, made.expires = now - age_s, now + left_s
@@ -166,7 +166,7 @@ def contact(name: bytes, age_s: int, left_s: int, flags: int = 0) -> Binding:
 
 
 def put(server: Server, *bindings: Binding, key: bytes = ALICE) -> None:
-    """Somebody else writes a document."""
+    """Write a document to the store as another node would."""
     record = encode([*bindings])
     document = document_of(record, version_of(record), 7_200)
     server.serving.documents[key] = document.text
@@ -187,7 +187,7 @@ def disturb(network: Network, server: Server) -> None:
 
 @pytest.mark.parametrize("through", [True, False], ids=["through", "back"])
 @pytest.mark.parametrize("seed", range(40))
-def test_what_phones_were_told_is_so(seed, through, make_network, server):
+def test_confirmed_registrations_survive_random_failures(seed, through, make_network, server):
     network = make_network(seed, through)
     for _ in range(STEPS):
         network.phone() if network.chance.random() < 0.5 else disturb(network, server)
@@ -199,8 +199,8 @@ def test_what_phones_were_told_is_so(seed, through, make_network, server):
             assert (user in node.users()) in may_be, f"{user} at node {node.number}"
 
 
-def test_a_store_that_is_in_order_is_left_alone(make_network, server):
-    """Two nodes with different records of one phone must not write for ever."""
+def test_consistent_store_is_not_rewritten(make_network, server):
+    """Two nodes with different records for one phone must not keep overwriting each other."""
     network = make_network()
     for user in USERS:
         network.register(network.chance.choice(network.nodes), user, True, "<sip:a@192.0.2.7>")
@@ -212,8 +212,8 @@ def test_a_store_that_is_in_order_is_left_alone(make_network, server):
     assert len(server.serving.written) == written
 
 
-def test_what_ran_out_at_one_node_comes_back_from_nowhere(make_network, server):
-    """Of two contacts one runs out: nobody writes it again, whoever notices it first."""
+def test_expired_contact_is_not_resurrected(make_network, server):
+    """One of two contacts expires; no node writes it back, whichever notices first."""
     network = make_network()
     one, other = network.nodes
     network.settle()
@@ -231,7 +231,7 @@ def test_what_ran_out_at_one_node_comes_back_from_nowhere(make_network, server):
 
 
 @pytest.mark.parametrize(("ahead_s", "is_believed"), [(80_000, True), (90_000, False)])
-def test_nobody_is_believed_whose_clock_is_days_ahead(ahead_s, is_believed, make_network, server):
+def test_document_dated_over_a_day_ahead_is_rejected(ahead_s, is_believed, make_network, server):
     node = make_network().nodes[0]
     put(server, contact(b"a", -ahead_s, 3_600))
     assert node.write()
@@ -240,8 +240,8 @@ def test_nobody_is_believed_whose_clock_is_days_ahead(ahead_s, is_believed, make
 
 
 @pytest.mark.parametrize("is_first", [True, False])
-def test_of_two_stores_the_one_that_was_written_to_last_is_used(is_first, make_network):
-    """One that may change nothing is a replica, or was started by mistake."""
+def test_most_recently_written_of_two_stores_is_used(is_first, make_network):
+    """A read-only store is a replica, or was started by accident."""
     servers = [Server(), Server(), Server()]
     servers[is_first].serving.written = [(b"alice@example.com", b"1")]
     stores: Any = [SimpleNamespace(database=MemoryStore(each)) for each in servers]
@@ -253,7 +253,7 @@ def test_of_two_stores_the_one_that_was_written_to_last_is_used(is_first, make_n
     assert SharedGroup.order(group)[0] is stores[1]
 
 
-def test_who_knows_all_phones_looks_through_another_store_beside_the_work(make_network):
+def test_loaded_node_scans_another_store_in_the_background(make_network):
     network = make_network()
     node = network.nodes[0]
     for user in USERS:
@@ -267,7 +267,7 @@ def test_who_knows_all_phones_looks_through_another_store_beside_the_work(make_n
     assert node.mirror.look_on()
 
 
-def test_who_has_missed_more_than_the_store_remembers_reads_everything(make_network):
+def test_node_behind_the_change_log_rereads_everything(make_network):
     network = make_network()
     network.settle()
     one, other = network.nodes
@@ -286,7 +286,7 @@ def test_garbage_in_the_store_is_replaced(make_network, server):
         assert users_in(server) == {"alice"}
 
 
-def test_a_phone_without_room_stays_in_the_store(make_network, server, tmp_path):
+def test_binding_that_does_not_fit_the_table_stays_in_the_store(make_network, server, tmp_path):
     network = make_network()
     for number in range(20):
         network.register(network.nodes[0], f"u{number}", True, "<sip:a@192.0.2.7>")
@@ -297,8 +297,8 @@ def test_a_phone_without_room_stays_in_the_store(make_network, server, tmp_path)
     assert len(users_in(server)) == 20
 
 
-def test_who_has_no_room_for_a_contact_removes_it_from_nowhere(make_network, server, tmp_path):
-    """The phones of one user at two nodes, of which one is full."""
+def test_full_node_does_not_remove_a_contact_it_cannot_load(make_network, server, tmp_path):
+    """One user's phones register at two nodes, one of which is full."""
     network = make_network()
     large = network.nodes[0]
     small = Node(3, large.connect, tmp_path, capacity=2)
@@ -320,8 +320,8 @@ def test_who_has_no_room_for_a_contact_removes_it_from_nowhere(make_network, ser
         assert stored() == expected
 
 
-def test_who_cannot_take_a_contact_just_now_removes_it_from_nowhere(make_network, server):
-    """Somebody holds the record."""
+def test_node_does_not_remove_a_contact_it_cannot_load_right_now(make_network, server):
+    """Another process holds the lock on the record."""
     network, key = make_network(), b"alice@example.com"
     network.settle()
     one, other = network.nodes
@@ -337,9 +337,7 @@ def test_who_cannot_take_a_contact_just_now_removes_it_from_nowhere(make_network
     assert (one.errors[0][0], one.errors[0][1]["key"]) == ("row not loaded", key)
 
 
-def test_many_records_go_in_parts_that_are_counted_and_are_signs_of_life(
-    make_network, server, monkeypatch
-):
+def test_records_are_written_in_counted_batches_with_heartbeats(make_network, server, monkeypatch):
     monkeypatch.setattr(key_value_mirror, "AT_ONCE", 2)
     network = make_network(through=False)
     network.settle()
@@ -364,12 +362,12 @@ def test_many_records_go_in_parts_that_are_counted_and_are_signs_of_life(
     other.mirror.flush()
     other.table.commit(b"u1@example.com", other.table.snapshot(b"u1@example.com")[1], None, 0, 0)
     network.register(other, "after", True, "<sip:a@192.0.2.7>")
-    other.mirror.pending = {b"u1@example.com": None, **other.mirror.pending}  # it has run out
+    other.mirror.pending = {b"u1@example.com": None, **other.mirror.pending}  # expired
     other.mirror.flush()
     assert ("after" in users_in(server), b"u1@example.com" in other.mirror.known) == (True, False)
 
 
-def test_slow_questions_are_counted(server, monkeypatch):
+def test_slow_queries_are_counted(server, monkeypatch):
     store = MemoryStore(server)
     store.counters = ProcessTable.create(None, 1, COLUMNS).counters(0)
     for longest_s in (60.0, -1.0):
@@ -380,7 +378,7 @@ def test_slow_questions_are_counted(server, monkeypatch):
 
 
 @pytest.mark.parametrize(("took_s", "asked"), [(0.0, 2), (CONNECT_S, 1)])
-def test_what_found_a_closed_connection_is_asked_again_but_not_after_a_silence(
+def test_query_is_retried_after_a_closed_connection_but_not_a_timeout(
     server, monkeypatch, took_s, asked
 ):
     store, tried, began = MemoryStore(server), [], time.monotonic()
@@ -400,7 +398,7 @@ def test_what_found_a_closed_connection_is_asked_again_but_not_after_a_silence(
     assert tried == [True, "closed", True][: asked + 1]
 
 
-def test_who_always_loses_against_others_leaves_it_for_the_next_turn(make_network):
+def test_write_that_keeps_conflicting_is_deferred_to_the_next_iteration(make_network):
     network = make_network(through=False)
     node = network.nodes[0]
     node.write()
@@ -429,7 +427,7 @@ def test_a_phone_that_registers_while_a_document_is_merged_is_not_lost(make_netw
     assert found == {b"sip:here@192.0.2.7", b"sip:there@192.0.2.7"}
 
 
-def test_a_document_says_who_and_until_when(tokyo):  # noqa: F811
+def test_document_lists_contacts_and_their_expiry(tokyo):  # noqa: F811
     binding = Binding(b"sip:alice@192.0.2.7", b"call", 1)
     binding.version, binding.origin = 5 << 16, 1
     binding.expires = 1_797_741_000
@@ -449,7 +447,7 @@ def test_a_document_says_who_and_until_when(tokyo):  # noqa: F811
     assert b'"contacts":{}' in text
 
 
-def test_a_version_is_later_by_its_newest_contact_alone():
+def test_document_version_order_depends_only_on_the_newest_contact():
     known = b"%016x%016x" % (5, 5)
     found = [is_later(b"%016x%016x" % each, known) for each in ((6, 0), (5, 9), (4, 9))]
     assert found == [True, False, False]
@@ -457,7 +455,7 @@ def test_a_version_is_later_by_its_newest_contact_alone():
 
 @pytest.mark.parametrize("order", [1, -1])
 @pytest.mark.parametrize(("expires", "ends_at"), [(9_000, 9_060), (7_000, 7_265)])
-def test_a_document_lasts_a_minute_longer_than_the_last_of_what_it_says(order, expires, ends_at):
+def test_document_expires_a_minute_after_its_last_binding_or_tombstone(order, expires, ends_at):
     bindings = [Binding(b"sip:\xff@%d" % number, b"call", 1) for number in range(3)]
     for each, until in zip(bindings, (expires, 100, 100), strict=True):
         each.version, each.origin, each.expires = 5_000 << 16, 1, until
@@ -466,11 +464,11 @@ def test_a_document_lasts_a_minute_longer_than_the_last_of_what_it_says(order, e
 
 
 @pytest.mark.parametrize("text", [b"", b"[]", b"{}", b'{"record":7}', b'{"record":"AAAA"}'])
-def test_what_others_have_put_into_the_store_holds_no_record(text):
+def test_foreign_document_contains_no_record(text):
     assert record_in(text) is None
 
 
-def test_a_store_that_takes_no_changes_is_away_until_it_takes_one(server, log, lines):  # noqa: F811
+def test_store_that_rejects_writes_is_down_until_a_write_succeeds(server, log, lines):  # noqa: F811
     store = MemoryStore(server)
     RecordStore.__init__(store, "redis://:secret@memory", log)
     store.ask(store.place), store.drop_connection(), store.ask(store.place)
@@ -491,8 +489,8 @@ def test_a_store_that_takes_no_changes_is_away_until_it_takes_one(server, log, l
 
 
 @pytest.mark.parametrize("is_held", [False, True])
-def test_what_is_over_is_neither_taken_over_nor_written_again(make_network, server, is_held):
-    """A removal is over when the contact would have run out."""
+def test_expired_entries_are_neither_loaded_nor_rewritten(make_network, server, is_held):
+    """A tombstone expires when its contact would have expired."""
     network = make_network(through=False)
     node = network.nodes[0]
     node.write(), network.register(node, "alice", True, "<sip:here@192.0.2.7>")
@@ -517,7 +515,7 @@ def test_what_is_over_is_neither_taken_over_nor_written_again(make_network, serv
     assert ends[-1] >= began + 7_200
 
 
-def test_a_damaged_record_is_not_written_and_gives_way_to_a_document(make_network, server):
+def test_corrupt_record_is_not_written_and_is_replaced_by_a_document(make_network, server):
     node = make_network().nodes[0]
     node.write(), node.table.commit(ALICE, 0, b"damaged", 0, 0), node.mirror.note([ALICE])
     assert (node.write(), server.serving.documents) == (True, {})
@@ -525,7 +523,7 @@ def test_a_damaged_record_is_not_written_and_gives_way_to_a_document(make_networ
     assert node.users() == {"alice"}
 
 
-def test_the_store_is_asked_for_nothing_that_is_known(make_network, server):
+def test_store_is_not_queried_for_known_records(make_network, server):
     network = make_network(through=False)
     node = network.nodes[0]
     node.write(), network.register(node, "alice", True, "<sip:a@192.0.2.7>"), node.counted.clear()
@@ -539,7 +537,7 @@ def test_the_store_is_asked_for_nothing_that_is_known(make_network, server):
 
 
 @pytest.mark.parametrize("mishap", ["an older state", "lost", "lost, and noted"])
-def test_what_the_store_has_lost_is_written_again(make_network, server, mishap):
+def test_records_lost_by_the_store_are_rewritten(make_network, server, mishap):
     node = make_network().nodes[0]
     both = contact(b"a", 9, 900), contact(b"b", 20, 900)
     put(server, *both), node.write()
@@ -547,7 +545,7 @@ def test_what_the_store_has_lost_is_written_again(make_network, server, mishap):
         put(server, both[0])
     elif mishap == "lost":
         server.serving.documents.clear()
-        server.serving = Contents(server.serving)  # it has been started again
+        server.serving = Contents(server.serving)  # the store was restarted
     else:
         put(server, *both, contact(b"over", 5, -1)), node.write()
         server.serving.documents.clear(), node.mirror.note([ALICE])

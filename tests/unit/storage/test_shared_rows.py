@@ -1,7 +1,7 @@
-"""Nodes with one database among them, cut off and started again in any order.
+"""Nodes sharing one SQL database, disconnected and restarted in random order.
 
-The tables, the registrar and the mirrors are real, the processes are not, so that many orders are
-tried in seconds. What the phones were told last must be so in the end, in the rows and in memory.
+The tables, registrar and mirrors are real but the processes are simulated, so many orders are tried
+in seconds. In the end, the rows and the tables must match the last state confirmed to each phone.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ STEPS = 40
 
 
 class CutDatabase(Database):
-    """A database that cannot always be reached."""
+    """A database whose connection can be cut."""
 
     is_cut = False
 
@@ -40,7 +40,7 @@ class CutDatabase(Database):
 
 
 def rows_in(url: str) -> Connect:
-    """Nodes on one SQL database."""
+    """Return a connect function for nodes that share the SQL database at `url`."""
 
     def connect(child: Any) -> tuple[CutDatabase, LocationMirror]:
         database = CutDatabase(url, LOG)
@@ -56,7 +56,7 @@ def network_on(url: str, tmp_path: Path, seed: int = 1, through: bool = True) ->
 
 @pytest.mark.parametrize("through", [True, False], ids=["through", "back"])
 @pytest.mark.parametrize("seed", range(8))
-def test_what_phones_were_told_is_so(seed, through, tmp_path):
+def test_confirmed_registrations_survive_random_failures(seed, through, tmp_path):
     network = network_on(f"sqlite:///{tmp_path}/db", tmp_path, seed, through)
     for _ in range(STEPS):
         network.phone() if network.chance.random() < 0.5 else network.trouble()
@@ -73,8 +73,8 @@ def test_what_phones_were_told_is_so(seed, through, tmp_path):
             assert (user in node.users()) in may_be, f"{user} at node {node.number}"
 
 
-def test_who_was_cut_off_learns_what_has_become_of_the_rows(tmp_path):
-    """Without a start: what others wrote is taken over, and what is missing is written again."""
+def test_reconnected_node_resynchronizes_with_the_rows(tmp_path):
+    """Without a restart, rows of other nodes are loaded and missing rows are rewritten."""
     network = network_on(f"sqlite:///{tmp_path}/db", tmp_path)
     one, other = network.nodes
     network.settle()
@@ -98,7 +98,7 @@ def test_who_was_cut_off_learns_what_has_become_of_the_rows(tmp_path):
         assert set(rows) == one.users()
 
 
-def test_a_row_without_room_is_let_be(tmp_path):
+def test_row_that_does_not_fit_the_table_stays_in_the_database(tmp_path):
     network = network_on(f"sqlite:///{tmp_path}/db", tmp_path)
     for number in range(20):
         network.register(network.nodes[0], f"u{number}", True, "<sip:a@192.0.2.7>")
@@ -114,8 +114,8 @@ def test_a_row_without_room_is_let_be(tmp_path):
     assert (small.write(), small.errors[0][1]["rows"]) == (True, 17)
 
 
-def test_a_refused_row_keeps_no_other_contact_out(tmp_path):
-    """Two phones of one user: only who is not in the database is told so."""
+def test_rejected_row_does_not_block_other_contacts(tmp_path):
+    """Of a user's two phones, only the one whose row was rejected is told of the failure."""
     network = network_on(f"sqlite:///{tmp_path}/db", tmp_path)
     network.settle()
     node = network.nodes[0]
@@ -153,8 +153,8 @@ def test_a_refused_row_keeps_no_other_contact_out(tmp_path):
 
 
 @pytest.mark.parametrize("change", ["contact_id = 7", f"kv_store = '{OURS}{HIGHEST}\"}}'"])
-def test_a_refused_row_leaves_the_one_that_it_replaces(change, tmp_path):
-    """OpenSIPS numbers rows in its own way, and a row from a wrong clock is deleted first."""
+def test_rejected_row_leaves_the_row_it_would_replace(change, tmp_path):
+    """OpenSIPS assigns its own row IDs, and a row with a future version is deleted first."""
     network = network_on(f"sqlite:///{tmp_path}/db", tmp_path)
     node = network.nodes[0]
     for user in ("alice", "bob"):
@@ -178,7 +178,7 @@ def test_a_refused_row_leaves_the_one_that_it_replaces(change, tmp_path):
     assert users() == {"bob"}
 
 
-def test_the_row_of_a_call_goes_with_the_one_that_takes_its_place():
+def test_dialog_row_is_deleted_together_with_its_replacement():
     group = CommitGroup()
     group.deleted = [{"identity": 7, "known": "0"}]
     nobody: Any = None
@@ -189,7 +189,7 @@ def test_the_row_of_a_call_goes_with_the_one_that_takes_its_place():
     assert (both.deleted, both.rows) == (group.deleted, group.rows)
 
 
-def test_each_row_goes_with_what_it_replaces_and_removals_are_noted_without_any():
+def test_commit_group_splits_into_replacements_and_separate_removals():
     group = CommitGroup()
     group.rows, group.deleted = [{"a": 1}, {"b": 2}], [{"identity": 7}, {"identity": 8}]
     group.removed = [(b"alice", Binding(b"sip:a@h"))]

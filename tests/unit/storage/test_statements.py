@@ -1,6 +1,6 @@
-"""Which tables there are, and which rows the statements change: in SQLite, in memory.
+"""The table definitions and the rows that each statement changes, on in-memory SQLite.
 
-tests/storage has other databases.
+Other databases are covered in tests/storage.
 """
 
 from __future__ import annotations
@@ -25,11 +25,11 @@ WRITES = (statements.upsert, statements.delete_known)
 
 
 def marked(version: int | str) -> str:
-    """What a row of ours says of its version."""
+    """Return the kv_store prefix that marks a sipherd row with `version`."""
     return OURS + (version if isinstance(version, str) else f"{version:016x}")
 
 
-# What a row has that is there already, and whether one of version NEW takes its place.
+# The kv_store of an existing row, and whether a row of version NEW replaces it.
 ROWS = {
     "older": (marked(NEW - 1), True),
     "equal": (marked(NEW), True),
@@ -57,8 +57,8 @@ def column(database: Connection, name: str) -> list[Any]:
     return [*database.scalars(select(schema.location.c[name]))]
 
 
-def test_databases_in_use_have_these_tables(request):
-    """Whatever differs here differs from them as well; --rewrite takes it over."""
+def test_schema_matches_the_golden_file(request):
+    """Any difference here is also a difference from deployed databases; --rewrite accepts it."""
     recorded = Path(__file__).with_name("tables.sql")
     made = ""
     for table in schema.METADATA.sorted_tables:
@@ -69,15 +69,15 @@ def test_databases_in_use_have_these_tables(request):
     assert made == recorded.read_text()
 
 
-def test_what_each_database_is_told(request):
-    """tests/storage shows that it is right, where those databases are; --rewrite takes it over."""
+def test_sql_for_each_dialect_matches_the_golden_file(request):
+    """tests/storage verifies the SQL against real databases; --rewrite accepts changes."""
     recorded, lines = Path(__file__).with_name("statements.sql"), []
     for kind in (sqlite.dialect, PGDialect, mysql.dialect):
-        dialect = kind(paramstyle="named")  # whichever driver there is
+        dialect = kind(paramstyle="named")  # independent of the installed driver
         made = [each(rows, dialect.name) for each in WRITES for rows in (LOCATION, DIALOG)]
         made += [each(dialect.name) for each in (statements.refresh, statements.note_removal)]
         made += [statements.keep_notes(dialect.name), statements.of_aor(lock=True)]
-        if dialect.name != "mysql":  # tables.sql has that
+        if dialect.name != "mysql":  # covered by tables.sql
             made += [CreateTable(table) for table in (schema.location, schema.acc)]
         texts = (" ".join(str(each.compile(dialect=dialect)).split()) for each in made)
         lines += [f"-- {dialect.name}", *(f"{text};" for text in texts)]
@@ -87,7 +87,7 @@ def test_what_each_database_is_told(request):
 
 
 @pytest.mark.parametrize(("there", "gives_way"), ROWS.values(), ids=ROWS)
-def test_no_row_takes_the_place_of_a_newer_one(database, there, gives_way):
+def test_upsert_never_replaces_a_newer_row(database, there, gives_way):
     put(database, kv_store=there)
     row = {each.name: None for each in schema.location.columns}
     row |= {"contact_id": 1, "username": "alice", "contact": "sip:b", "expires": 99, "q": 1}
@@ -97,7 +97,7 @@ def test_no_row_takes_the_place_of_a_newer_one(database, there, gives_way):
 
 
 @pytest.mark.parametrize(("there", "gives_way"), ROWS.values(), ids=ROWS)
-def test_no_row_is_deleted_that_is_newer_than_what_is_known(database, there, gives_way):
+def test_delete_spares_a_row_newer_than_the_known_version(database, there, gives_way):
     put(database, kv_store=there)
     put(database, 2, kv_store=marked(1))
     known = {"identity": 1, "known": f"{NEW:016x}"}
@@ -106,7 +106,7 @@ def test_no_row_is_deleted_that_is_newer_than_what_is_known(database, there, giv
 
 
 @pytest.mark.parametrize("known", [NEW - 1, NEW, NEW + 1])
-def test_a_refresh_finds_only_the_row_that_it_knows(database, known):
+def test_refresh_updates_only_a_row_with_the_known_version(database, known):
     put(database, kv_store=marked(NEW) + " and more")
     given = {"known": marked(known), "now": marked(9), "expires": 99, "cseq": 5, "modified": "m"}
     changed = database.execute(statements.refresh(DIALECT), {"identity": 1, **given})
@@ -116,17 +116,17 @@ def test_a_refresh_finds_only_the_row_that_it_knows(database, known):
     assert found == [kept, *((99, 5, "m") if known == NEW else (50, 13, "2026-01-01 00:00:00"))]
 
 
-def test_rows_are_found_by_page_user_and_number(database):
+def test_rows_are_selected_by_page_user_and_id(database):
     for identity in (4, 3, 2, 1):
         put(database, identity, username=f"u{identity}")
-    database.exec_driver_sql("PRAGMA reverse_unordered_selects = ON")  # nobody promises an order
+    database.exec_driver_sql("PRAGMA reverse_unordered_selects = ON")  # SQL guarantees no order
     assert [*database.scalars(statements.page(schema.location, 2), {"after": 1})] == [2, 3]
     database.exec_driver_sql("PRAGMA reverse_unordered_selects = OFF")
     for some in (statements.of_users(["u4", "u2", "u1"]), statements.of_numbers([4, 2, 1])):
         assert sorted(database.scalars(some)) == [1, 2, 4]
 
 
-def test_what_never_runs_out_stays(database):
+def test_permanent_rows_are_not_expired(database):
     for identity, expires in enumerate((0, 99, 100, 101)):
         put(database, identity, expires=expires)
     (found,) = database.execute(statements.run_out(), {"now": 100})
@@ -142,15 +142,15 @@ def test_what_never_runs_out_stays(database):
         (None, "2026-01-01 00:00:00", True),
         (marked(1).replace("_", "x"), "2026-01-01 00:00:00", True),
         (marked(1), "2026-01-01 00:00:00", False),
-        (None, schema.NEVER_MODIFIED, False),  # put in by hand
+        (None, schema.NEVER_MODIFIED, False),  # inserted manually
     ],
 )
-def test_whose_rows_they_are(database, kv_store, modified, is_theirs):
+def test_rows_of_other_programs_are_detected(database, kv_store, modified, is_theirs):
     put(database, kv_store=kv_store, last_modified=modified)
     assert (database.scalar(statements.of_others()) is not None) == is_theirs
 
 
-def test_the_latest_removal_is_noted(database):
+def test_latest_removal_is_recorded(database):
     for version, noted_at in ((5, 100), (4, 200), (6, 300)):
         note = {"id": 1, "aor": b"alice", "record": b"%d" % version, "version": version}
         database.execute(statements.note_removal(DIALECT), {**note, "noted_at": noted_at})

@@ -1,4 +1,4 @@
-"""A streams process without a server: real sockets, and a list in the place of the workers."""
+"""A standalone streams event loop, with real sockets and fake workers."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ UNSENT = bytes([InternalMessage.UNSENT])
 
 
 class QuietLog:
-    """Keeps what it is told to itself; `warnings` has what an operator would see."""
+    """A logger that prints nothing and collects warnings in `warnings`."""
 
     def __init__(self) -> None:
         self.warnings: list[tuple[str, dict[str, Any]]] = []
@@ -47,7 +47,7 @@ class QuietLog:
 
 
 class Counted:
-    """Counters as a dict."""
+    """Fake counters backed by a dict."""
 
     def __init__(self) -> None:
         self.values: dict[int, int] = {}
@@ -60,13 +60,13 @@ class Counted:
 
 
 class Workers:
-    """They only listen: what has come to the last, and what it was told has not been sent."""
+    """Fake workers that record the messages and unsent notices in the last inbox."""
 
     def __init__(self, count: int = 1) -> None:
         self.inboxes = [Inbox.create() for _ in range(count)]
         self.inbox = self.inboxes[-1]
         self.heard: list[tuple[Address, bytes]] = []
-        self.ways: list[tuple[int, int]] = []  # by which listener each came, and when
+        self.ways: list[tuple[int, int]] = []  # listener and arrival time of each message
         self.returned: list[bytes] = []
         self.eventfd = os.eventfd(0, os.EFD_NONBLOCK)
         tables = SimpleNamespace(
@@ -99,7 +99,7 @@ class Workers:
 
 
 class Harness:
-    """One loop that listens at an address, and turns when it is told to."""
+    """A streams event loop that listens on one address and is stepped manually."""
 
     def __init__(
         self,
@@ -142,20 +142,20 @@ class Harness:
         self.events: list[int] = []
 
     def turns(self, count: int = 4) -> None:
-        """Let it do what there is to do."""
+        """Run `count` iterations of the event loop."""
         for _ in range(count):
             self.loop.tick(self.events)
             self.events = events_of(self.loop.poll_fd, 0.01)
 
     def call(self) -> socket.socket:
-        """A phone connects."""
+        """Connect a client socket and let the loop accept it."""
         phone = socket.create_connection(("127.0.0.1", self.port))
         phone.settimeout(5)
         self.turns()
         return phone
 
     def send(self, to: Address, data: bytes) -> None:
-        """A worker sends something."""
+        """Queue `data` for sending, as a worker would."""
         self.mailbox.inbox.push(STREAM_LISTENERS, to.sockaddr, 0, data)
 
     def close(self) -> None:
@@ -177,5 +177,5 @@ def harness(**settings: Any) -> Iterator[Harness]:
 
 
 def again(address: Address) -> Address:
-    """The same address, as it comes out of a ring."""
+    """Return the address as it is rebuilt after passing through a ring."""
     return address_from(address.sockaddr)

@@ -1,4 +1,4 @@
-"""Certificates for tests, made by openssl."""
+"""Test certificates generated with openssl."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ KINDS = {"ec": ["ec", "-pkeyopt", "ec_paramgen_curve:P-256"], "rsa": ["rsa:2048"
 def certificate(
     folder: Path, name: str, kind: str = "ec", stem: str = "", days: int = 30, more: str = ""
 ) -> tuple[Path, Path]:
-    """A certificate for a name, signed by itself, and its key."""
+    """Create a self-signed certificate for `name`; return its path and its key's path."""
     stem = stem or f"{name.replace('*', 'any')}-{kind}"
     made, key = folder / f"{stem}.crt", folder / f"{stem}.key"
     command = ["openssl", "req", "-x509", "-newkey", *KINDS[kind], "-nodes", "-days", str(days)]

@@ -1,4 +1,4 @@
-"""Who has gone is forgotten: there are more addresses than memory."""
+"""Connection admission forgets closed sources, because addresses outnumber memory."""
 
 from proxy.streams.admission import Admission, Bounds
 

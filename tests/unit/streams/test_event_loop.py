@@ -1,4 +1,4 @@
-"""Connections from the kernel's queue to their end, by real sockets."""
+"""The lifecycle of TCP connections, from accept to close, with real sockets."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ ANSWER = (
 BRANCHLESS = REQUEST.replace(b";branch=z9hG4bK%d", b"") % 9
 
 
-def test_a_request_and_its_answer() -> None:
+def test_request_and_response_over_tcp() -> None:
     with harness() as server, server.call() as phone:
         phone.sendall(REQUEST % (1, 1) + b"\r\n\r\n" + REQUEST % (2, 2))
         server.turns()
@@ -47,16 +47,16 @@ def test_a_request_and_its_answer() -> None:
             server.send(again(source), answer)
         server.turns()
         assert phone.recv(4096) == b"\r\n" + b"".join(answers)
-        server.send(address_by(source, TCP), REQUEST % (3, 3))  # by its address alone
+        server.send(address_by(source, TCP), REQUEST % (3, 3))  # addressed without a flow ID
         server.send(address_by(source, TCP, source.flow + (1 << 32)), REQUEST % (4, 4))
-        server.mailbox.put((source.flow + (1 << 32)).to_bytes(8, "little"))  # nor is there such
+        server.mailbox.put((source.flow + (1 << 32)).to_bytes(8, "little"))  # an unknown flow ID
         server.turns()
         assert (phone.recv(4096), server.workers.unsent) == (REQUEST % (3, 3), [REQUEST % (4, 4)])
 
 
-def test_an_unanswered_request_of_ours_is_not_taken_for_one_of_the_phone() -> None:
+def test_unanswered_outgoing_request_is_not_retransmitted_to_workers() -> None:
     with harness() as server, server.call() as phone:
-        phone.sendall(BRANCHLESS)  # which is not repeated
+        phone.sendall(BRANCHLESS)  # never retransmitted
         server.turns()
         ((source, _),) = server.workers.messages
         server.send(again(source), REQUEST % (1, 1))
@@ -68,8 +68,8 @@ def test_an_unanswered_request_of_ours_is_not_taken_for_one_of_the_phone() -> No
         assert [data for _, data in server.workers.messages] == [BRANCHLESS]
 
 
-def test_all_who_speak_at_once_are_heard_and_answered_in_one_turn() -> None:
-    """Also behind an operator's order, and in the place of one that has left."""
+def test_concurrent_connections_are_served_in_one_iteration() -> None:
+    """This holds after an operator command, and for a connection in a reused slot."""
     with harness() as server, ExitStack() as stack:
         server.call().close()
         server.turns(2)
@@ -86,7 +86,7 @@ def test_all_who_speak_at_once_are_heard_and_answered_in_one_turn() -> None:
         assert [phone.recv(4096) for phone in phones] == [REQUEST % (n, n) for n in range(3)]
 
 
-def test_what_nobody_answers_is_repeated_to_the_workers() -> None:
+def test_request_without_a_response_is_retransmitted_to_the_workers() -> None:
     with harness() as server, server.call() as phone:
         ack = (REQUEST % (3, 3)).replace(b"OPTIONS", b"ACK")
         before_ns = time.time_ns()
@@ -107,8 +107,8 @@ def test_what_nobody_answers_is_repeated_to_the_workers() -> None:
         assert len(server.workers.messages) == 5, "nobody waits for it any more"
 
 
-def test_a_cancel_is_repeated_though_its_invite_is_answered() -> None:
-    """What has no branch is not: nobody could tell its answer."""
+def test_cancel_is_retransmitted_although_its_invite_has_a_response() -> None:
+    """A request without a branch is not, because its response could not be matched."""
     invite, trying = (each.replace(b"OPTIONS", b"INVITE") % (1, 1) for each in (REQUEST, RINGING))
     with harness() as server, server.call() as phone:
         phone.sendall(invite + CANCEL % (1, 1) + BRANCHLESS)
@@ -119,14 +119,14 @@ def test_a_cancel_is_repeated_though_its_invite_is_answered() -> None:
         assert {data for _, data in server.workers.messages[3:]} == {CANCEL % (1, 1)}
 
 
-def test_a_closed_connection_is_dead_at_once_and_gives_back_what_was_sent() -> None:
+def test_closed_connection_ends_its_flow_and_returns_pending_requests() -> None:
     with harness() as server:
         phone = server.call()
         phone.sendall(REQUEST % (1, 1))
         server.turns()
         source = again(server.workers.messages[0][0])
         for data in (REQUEST % (3, 3), REQUEST.replace(b"OPTIONS", b"ACK") % (7, 7), BRANCHLESS):
-            server.send(source, data)  # for the last two nobody waits
+            server.send(source, data)  # the last two expect no response
         server.turns()
         phone.close()
         server.turns()
@@ -136,7 +136,7 @@ def test_a_closed_connection_is_dead_at_once_and_gives_back_what_was_sent() -> N
         server.send(source, b"SIP/2.0 200 OK\r\n\r\n")
         server.turns()
         assert server.workers.unsent[1:] == [REQUEST % (4, 4)]
-        other = server.call()  # which gets the slot of the first
+        other = server.call()  # reuses the first connection's slot
         other.sendall(REQUEST % (5, 5))
         server.turns()
         assert server.workers.messages[-1][0].flow != source.flow
@@ -148,7 +148,7 @@ def test_a_closed_connection_is_dead_at_once_and_gives_back_what_was_sent() -> N
         other.close()
 
 
-def test_all_that_connections_do_is_counted() -> None:
+def test_connection_events_are_counted() -> None:
     def counted() -> dict[str, int]:
         found = {counters.NAMES[column]: n for column, n in server.counters.values.items()}
         return {name.removeprefix("sipherd:streams_"): n for name, n in found.items()}
@@ -164,7 +164,7 @@ def test_all_that_connections_do_is_counted() -> None:
             assert counted() == {"open": 2, "opened": 2, "pings": 2, "repeated": 1}
             server.send(source, REQUEST % (2, 2))
             server.turns()
-            server.loop.timers.fire_due(server.loop.now + 0.6)  # it gets that once
+            server.loop.timers.fire_due(server.loop.now + 0.6)  # retransmitted once
         server.turns()
         server.send(source, REQUEST % (3, 3))
         with server.call() as stranger:
@@ -174,7 +174,7 @@ def test_all_that_connections_do_is_counted() -> None:
         assert counted() == {**closed, "undelivered": 1, "unreadable": 1}
 
 
-def test_an_outgoing_connection_is_used_again() -> None:
+def test_outgoing_connection_is_reused() -> None:
     began = int(time.time())
     with harness(host="127.0.0.3") as server, socket.create_server(("127.0.0.1", 0)) as trunk:
         to = address_by(address_of(b"127.0.0.1", trunk.getsockname()[1]), TCP)
@@ -198,14 +198,14 @@ def test_an_outgoing_connection_is_used_again() -> None:
         assert (server.loop.connections, server.log.warnings) == ({}, []), "as it may"
 
 
-def test_nobody_there_is_said_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_refused_connection_is_reported_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
     with socket.create_server(("127.0.0.1", 0)) as gone:
         port = gone.getsockname()[1]
     with harness() as server:
         server.send(address_by(address_of(b"127.0.0.1", port), TCP), REQUEST % (1, 1))
         server.turns()
         assert server.workers.unsent == [REQUEST % (1, 1)]
-        # The operator hears of it once, however often a gateway is tried.
+        # The failure is logged once, however often the gateway is tried.
         server.send(address_by(address_of(b"127.0.0.1", port), TCP), REQUEST % (2, 2))
         server.turns()
         assert len(server.workers.unsent) == 2
@@ -213,15 +213,15 @@ def test_nobody_there_is_said_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
         assert told[0] == "connection failed"
         assert told[1]["to"] == b"127.0.0.1:%d" % port
         assert told[1]["reason"] == "nobody answers there"
-        now = time.monotonic() + 300  # and again while it lasts
+        now = time.monotonic() + 300  # and again if it persists
         monkeypatch.setattr(time, "monotonic", lambda: now)
         server.send(address_by(address_of(b"127.0.0.1", port), TCP), REQUEST % (3, 3))
         server.turns()
         assert len(server.log.warnings) == 2
 
 
-def test_a_call_that_cannot_even_begin_is_told_once_for_each_reason() -> None:
-    """Of a thousand addresses, not of all there are."""
+def test_socket_setup_failure_is_logged_once_per_reason() -> None:
+    """This is tracked for up to a thousand addresses."""
     reasons, families = [errno.ENETUNREACH, errno.ENETUNREACH, *[errno.EADDRNOTAVAIL] * 2], []
 
     def prepare(sock: socket.socket) -> None:
@@ -248,13 +248,13 @@ def test_a_call_that_cannot_even_begin_is_told_once_for_each_reason() -> None:
 
 
 @pytest.mark.parametrize("handshakes", [1, 9])
-def test_who_does_not_take_our_call_is_given_up_after_four_seconds(handshakes, monkeypatch) -> None:
-    """The operator hears of it, also where it has had to make room for others."""
+def test_outgoing_connect_times_out_after_four_seconds(handshakes, monkeypatch) -> None:
+    """The failure is logged even if the attempt had to give up its handshake slot."""
     with harness(handshakes=handshakes) as server, socket.socket() as deaf:
         deaf.bind(("127.0.0.1", 0))
         deaf.listen(0)
         to = address_by(address_of(b"127.0.0.1", deaf.getsockname()[1]), TCP)
-        with socket.create_connection(deaf.getsockname()):  # for more there is no room
+        with socket.create_connection(deaf.getsockname()):  # fills the listen backlog
             server.send(to, REQUEST % (1, 1))
             server.turns(1)
             began, left = server.loop.now, []
@@ -268,7 +268,7 @@ def test_who_does_not_take_our_call_is_given_up_after_four_seconds(handshakes, m
         assert server.log.warnings == [("connection failed", told)]
 
 
-def test_who_does_not_read_is_closed_and_the_others_are_served() -> None:
+def test_peer_that_does_not_read_is_closed_and_others_are_served() -> None:
     with harness(unsent_bytes=65_536) as server, server.call() as lazy, server.call() as keen:
         lazy.sendall(REQUEST % (1, 1))
         keen.sendall(REQUEST % (2, 2))
@@ -294,7 +294,7 @@ def test_who_does_not_read_is_closed_and_the_others_are_served() -> None:
         (b"\x16\x03\x01\x00\x05hello", b""),
     ],
 )
-def test_what_cannot_be_cut_is_answered_and_closed(data: bytes, answer: bytes) -> None:
+def test_unframeable_data_gets_an_error_response_and_a_close(data: bytes, answer: bytes) -> None:
     with harness() as server, server.call() as phone:
         phone.sendall(data)
         server.turns()
@@ -306,7 +306,7 @@ def test_what_cannot_be_cut_is_answered_and_closed(data: bytes, answer: bytes) -
 
 
 @pytest.mark.parametrize("bound", ["per_source", "connections"])
-def test_there_are_no_more_than_may_be(bound: str) -> None:
+def test_connection_limits_are_enforced(bound: str) -> None:
     with harness(**{bound: 2}) as server, server.call(), server.call(), server.call() as third:
         assert third.recv(10) == b""
         assert server.counters.values[counters.STREAMS_REFUSED] == 1
@@ -315,8 +315,8 @@ def test_there_are_no_more_than_may_be(bound: str) -> None:
         assert len(server.loop.connections) == 2
 
 
-def test_who_asks_by_stun_hears_where_it_comes_from() -> None:
-    """Between messages of SIP; an answer by STUN is none (RFC 5626 §8)."""
+def test_stun_binding_request_gets_the_mapped_address() -> None:
+    """STUN may appear between SIP messages; a STUN response is ignored (RFC 5626 §8)."""
     asked = b"\0\1\0\0\x21\x12\xa4\x42" + b"of this call"
     with harness() as server, server.call() as phone:
         phone.sendall(REQUEST % (1, 1) + asked + b"\1" + asked[1:] + REQUEST % (2, 2))
@@ -327,10 +327,10 @@ def test_who_asks_by_stun_hears_where_it_comes_from() -> None:
         assert len(server.workers.messages) == 2
 
 
-def test_what_a_socket_does_not_take_at_once_comes_later_and_whole() -> None:
-    """Also to who has closed its half meanwhile: the connection ends behind it."""
+def test_data_the_socket_cannot_take_is_sent_later_in_full() -> None:
+    """This holds if the peer has half-closed; the connection closes after the data."""
     with harness(unsent_bytes=40_000_000) as server, server.call() as phone:
-        phone.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 200_000)  # and it does not grow
+        phone.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 200_000)  # also disables autotuning
         phone.sendall(REQUEST % (1, 1))
         server.turns()
         source, body = again(server.workers.messages[0][0]), bytes(50_000)
@@ -359,7 +359,7 @@ def test_what_a_socket_does_not_take_at_once_comes_later_and_whole() -> None:
         assert (said, has_ended) == (200 * each, True)
 
 
-def test_a_balancer_says_whose_connection_it_is() -> None:
+def test_proxy_protocol_header_sets_the_source_address() -> None:
     with harness(proxies=("127.0.0.0/8",)) as server, server.call() as balancer:
         header = b"PROXY TCP4 203.0.113.9 10.0.0.1 40001 5060\r\n"
         for piece in (header[:20], header[20:] + REQUEST % (1, 1)):
@@ -376,14 +376,14 @@ def test_a_balancer_says_whose_connection_it_is() -> None:
         assert liar.recv(10) == b""
 
 
-def test_what_comes_with_a_greeting_is_answered_in_the_same_turn() -> None:
+def test_data_after_the_proxy_header_is_handled_in_the_same_iteration() -> None:
     with harness(proxies=("127.0.0.0/8",)) as server, server.call() as balancer:
         balancer.sendall(b"PROXY UNKNOWN\r\n\r\n\r\n")
         server.loop.tick(events_of(server.loop.poll_fd, 5.0))
         assert balancer.recv(9) == b"\r\n"
 
 
-def test_a_source_behind_balancers_has_no_more_connections_than_any() -> None:
+def test_per_source_limit_applies_behind_a_load_balancer() -> None:
     with harness(proxies=("127.0.0.0/8",), per_source=2) as server, ExitStack() as stack:
         for port in (1, 2, 3):
             balancer = stack.enter_context(server.call())
@@ -393,7 +393,7 @@ def test_a_source_behind_balancers_has_no_more_connections_than_any() -> None:
         assert server.counters.values[counters.STREAMS_REFUSED] == 1
 
 
-def test_a_connection_behind_a_balancer_is_forgotten_when_it_ends() -> None:
+def test_connection_behind_a_load_balancer_is_cleaned_up_on_close() -> None:
     with harness(proxies=("127.0.0.0/8",)) as server:
         with server.call() as balancer:
             balancer.sendall(b"PROXY TCP4 127.0.0.9 10.0.0.1 40001 5060\r\n" + REQUEST % (1, 1))
@@ -409,8 +409,8 @@ def test_a_connection_behind_a_balancer_is_forgotten_when_it_ends() -> None:
         assert (loop.connections, loop.to, loop.admission.by_source) == ({}, {}, {})
 
 
-def test_who_has_left_while_it_waited_for_its_turn_is_heard_and_then_closed() -> None:
-    """A turn greets sixteen, and nobody sleeps while there are more."""
+def test_connection_closed_while_queued_is_read_and_then_closed() -> None:
+    """One iteration handles sixteen handshakes, and the loop does not sleep while more wait."""
     with harness(proxies=("127.0.0.0/8",)) as server:
         callers = [socket.create_connection(("127.0.0.1", server.port)) for _ in range(20)]
         server.turns()
@@ -438,7 +438,7 @@ BARE = (ANSWER % (1, 1)).replace(b"Content-Length: 0\r\n", b"")
         (BARE.replace(b"Call-ID", b"content-length: 0\r\nCall-ID"), None),
     ],
 )
-def test_what_goes_on_has_a_length(message: bytes, wanted: bytes | None) -> None:
+def test_outgoing_message_gets_a_content_length(message: bytes, wanted: bytes | None) -> None:
     with harness() as server, server.call() as phone:
         phone.sendall(REQUEST % (1, 1))
         server.turns()
@@ -447,13 +447,14 @@ def test_what_goes_on_has_a_length(message: bytes, wanted: bytes | None) -> None
         assert phone.recv(4096) == (wanted or message)
 
 
-def test_who_has_said_all_still_gets_the_answers() -> None:
+def test_half_closed_connection_still_gets_its_responses() -> None:
     with harness() as server, server.call() as phone:
         phone.sendall(REQUEST % (1, 1) + REQUEST % (2, 2))
         phone.shutdown(socket.SHUT_WR)
         server.turns()
         source = again(server.workers.messages[0][0])
-        assert (server.flows.is_open(source.flow), server.loop.to) == (False, {})  # nobody calls it
+        # no longer used for requests
+        assert (server.flows.is_open(source.flow), server.loop.to) == (False, {})
         server.send(source, REQUEST % (3, 3))
         ringing = [(ANSWER % (n, n)).replace(b"200 OK", b"180 Ringing") for n in (1, 2)]
         answers = [*ringing, ANSWER % (1, 1), ANSWER % (2, 2)]
@@ -491,7 +492,7 @@ def test_a_response_whose_connection_is_gone_goes_to_the_port_in_its_via() -> No
 
 
 RINGING, CANCEL = ANSWER.replace(b"200 OK", b"180 Ringing"), REQUEST.replace(b"OPTIONS", b"CANCEL")
-# What a phone says, what it hears, and so on; after so many seconds its connection is closed.
+# Messages sent and received by the phone in turn, and the seconds until it is disconnected.
 SILENT: dict[str, tuple[tuple[bytes, ...], int]] = {
     "nothing": ((), 40),
     "a request": ((REQUEST, ANSWER), 120),
@@ -506,7 +507,7 @@ SILENT: dict[str, tuple[tuple[bytes, ...], int]] = {
 }
 
 
-def test_who_has_nothing_to_do_sleeps() -> None:
+def test_idle_loop_sleeps() -> None:
     with harness() as server:
         began = time.monotonic()
         assert server.loop.rest(0.05) == []
@@ -515,8 +516,8 @@ def test_who_has_nothing_to_do_sleeps() -> None:
 
 
 @pytest.mark.parametrize("work", ["a message", "a greeting", "a timer", "a place to make"])
-def test_who_has_something_to_do_does_not_sleep(work: str) -> None:
-    """Else it would wake up to the end of a connection."""
+def test_loop_with_pending_work_does_not_sleep(work: str) -> None:
+    """If it slept, it would return with the event of the closed connection."""
     with harness(proxies=("127.0.0.0/8",), handshakes=1 + (work != "a place to make")) as server:
         caller = socket.create_connection(("127.0.0.1", server.port))
         server.turns(2)
@@ -533,8 +534,8 @@ def test_who_has_something_to_do_does_not_sleep(work: str) -> None:
         late.cancel(), caller.close()
 
 
-def test_how_long_a_phone_may_be_silent(monkeypatch: pytest.MonkeyPatch) -> None:
-    """They are looked at every twenty seconds."""
+def test_idle_timeout_depends_on_the_connection_state(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Connections are checked every twenty seconds."""
     began = float(int(time.monotonic()))  # sums of whole seconds are exact
     phones, left, closed = {}, {}, {}
     monkeypatch.setattr(time, "monotonic", lambda: began)
@@ -563,7 +564,7 @@ def test_how_long_a_phone_may_be_silent(monkeypatch: pytest.MonkeyPatch) -> None
     assert closed == {name: seconds for name, (_, seconds) in SILENT.items()}
 
 
-def test_an_operator_closes_a_connection_and_not_its_successor() -> None:
+def test_operator_close_does_not_affect_the_next_connection_in_the_slot() -> None:
     with harness() as server, server.call() as first:
         flows = [each.source.flow for each in server.loop.connections.values()]
         for expected in (b"", None):
@@ -571,13 +572,13 @@ def test_an_operator_closes_a_connection_and_not_its_successor() -> None:
             server.turns()
             if expected is not None:
                 assert first.recv(9) == expected
-                second = server.call()  # in the place of the first
+                second = server.call()  # reuses the first connection's slot
         assert len(server.loop.connections) == 1
         second.close()
 
 
 @pytest.mark.parametrize("ends", [False, True])
-def test_each_message_has_four_seconds_however_it_trickles_in(ends: bool, monkeypatch) -> None:
+def test_each_message_must_arrive_within_four_seconds(ends: bool, monkeypatch) -> None:
     first, second = REQUEST % (1, 1), REQUEST % (2, 2)
     pieces = {
         0: first[:50],
@@ -591,16 +592,16 @@ def test_each_message_has_four_seconds_however_it_trickles_in(ends: bool, monkey
         for seconds, piece in pieces.items():
             phone.sendall(piece)
             monkeypatch.setattr(time, "monotonic", lambda seconds=seconds: began + seconds)
-            server.events = server.loop.rest(0.01)  # which is no sleep where something is over
+            server.events = server.loop.rest(0.01)  # does not sleep if a timer is due
             server.turns()
             left.append(len(server.loop.connections))
         assert left == [1, 1, 1, 1, ends]
 
 
-def test_who_will_never_answer_gives_requests_back_at_once() -> None:
-    """It has closed its half, and a caller need not wait for a time-out."""
+def test_half_close_returns_pending_requests_at_once() -> None:
+    """The peer can no longer respond, so the caller need not wait for a timeout."""
     with harness() as server, server.call() as phone:
-        phone.sendall(REQUEST % (1, 1))  # for whose answer the connection stays
+        phone.sendall(REQUEST % (1, 1))  # keeps the connection open for its response
         server.turns()
         source = again(server.workers.messages[0][0])
         for number in (3, 4, 5):
@@ -618,7 +619,7 @@ def test_who_will_never_answer_gives_requests_back_at_once() -> None:
 
 
 @pytest.mark.parametrize("notices", ["reading", "writing", "going on"])
-def test_a_connection_that_is_reset_waits_for_no_answers(notices: str) -> None:
+def test_reset_connection_is_closed_without_waiting_for_responses(notices: str) -> None:
     with harness() as server, server.call() as phone:
         phone.sendall(REQUEST % (1, 1))
         server.turns(2)
@@ -636,7 +637,7 @@ def test_a_connection_that_is_reset_waits_for_no_answers(notices: str) -> None:
         assert server.workers.unsent == [REQUEST % (2, 2)] * (notices == "writing")
 
 
-def test_who_has_closed_its_half_and_then_the_rest_is_not_waited_for() -> None:
+def test_half_closed_connection_is_closed_on_reset() -> None:
     with harness() as server, server.call() as phone:
         phone.sendall(REQUEST % (1, 1))
         phone.shutdown(socket.SHUT_WR)
@@ -648,8 +649,8 @@ def test_who_has_closed_its_half_and_then_the_rest_is_not_waited_for() -> None:
         assert not server.loop.connections
 
 
-def test_a_closed_connection_holds_nothing():
-    """Timers remember it for a while."""
+def test_closed_connection_frees_its_buffers():
+    """Timers keep a reference to the connection for a while."""
     with harness() as server:
         phone = server.call()
         phone.sendall(b"OPTIONS sip:example.com SIP/2.0\r\nX: " + b"x" * 9_000)
@@ -665,7 +666,7 @@ def test_a_closed_connection_holds_nothing():
         phone.close()
 
 
-def test_who_does_not_say_whose_connection_it_is_loses_it() -> None:
+def test_connection_without_a_proxy_header_times_out() -> None:
     with harness(proxies=("127.0.0.0/8",)) as server, server.call():
         began, left = server.loop.now, []
         for seconds in (9.5, 10.5):
@@ -674,8 +675,8 @@ def test_who_does_not_say_whose_connection_it_is_loses_it() -> None:
         assert left == [1, 0]
 
 
-def test_all_of_a_call_goes_to_its_worker_which_is_woken() -> None:
-    """Also what is repeated or given back, and by the last of very many connections."""
+def test_messages_go_to_the_worker_that_owns_the_call_and_wake_it() -> None:
+    """This includes retransmissions, unsent requests and connections in very high slots."""
     with harness(workers=2) as server:
         owner, numbers = server.workers.delivery.shards.owner, range(99)
         call = next(n for n in numbers if owner(call_id_hash(REQUEST % (n, n))) == 1)
@@ -697,14 +698,14 @@ def test_all_of_a_call_goes_to_its_worker_which_is_woken() -> None:
             assert server.workers.unsent == [REQUEST % (2, call)]
 
 
-def test_a_turn_tells_of_descriptors_that_are_not_its_own() -> None:
+def test_tick_returns_descriptors_that_it_does_not_own() -> None:
     with harness() as server:
         events = [select.EPOLLIN << 32 | fd for fd in (server.loop.wake_fd, 70_000)]
         assert server.loop.tick(events) == [70_000]
 
 
-def test_who_is_silent_makes_room_for_who_waits_and_the_oldest_goes_first(monkeypatch) -> None:
-    """Two at a time are greeted, and two more may be silent."""
+def test_silent_connections_yield_to_waiting_ones_oldest_first(monkeypatch) -> None:
+    """Two handshakes run at a time, and two more connections may stay silent."""
     clock, few = [time.monotonic()], {"handshakes": 2, "connections": 20}
     monkeypatch.setattr(time, "monotonic", lambda: clock[0])
     with harness(proxies=("127.0.0.0/8",), **few) as server, ExitStack() as stack:
@@ -722,7 +723,7 @@ def test_who_is_silent_makes_room_for_who_waits_and_the_oldest_goes_first(monkey
         assert found == [[0, 1], [0, 1, 2, 3], [0, 2, 3, 4, 5], [0, 4, 5]]
 
 
-def test_a_connection_is_kept_until_the_last_of_so_many_calls_has_rung() -> None:
+def test_connection_is_kept_while_any_tracked_call_is_ringing() -> None:
     connection = Connection(Owner(), -1, 0, address_of(b"127.0.0.1", 1), False, 0.0)
     for branch, until in ((b"a", 5.0), (b"a", 9.0), *((b"%d" % n, 7.0) for n in range(1_023))):
         connection.note_ringing(branch, until)
@@ -730,8 +731,8 @@ def test_a_connection_is_kept_until_the_last_of_so_many_calls_has_rung() -> None
     assert [connection.rings(now) for now in (8.0, 9.0)] == [True, False]
 
 
-def test_what_is_to_leave_by_a_listener_that_is_gone_is_given_back() -> None:
-    """A reload has ended it."""
+def test_request_for_a_removed_listener_is_returned_unsent() -> None:
+    """A reload has removed the listener."""
     with harness() as server, socket.create_server(("127.0.0.1", 0)) as trunk:
         to = address_by(address_of(b"127.0.0.1", trunk.getsockname()[1]), TCP)
         server.mailbox.inbox.push(STREAM_LISTENERS + 5, to.sockaddr, 0, REQUEST % (1, 1))
@@ -739,7 +740,7 @@ def test_what_is_to_leave_by_a_listener_that_is_gone_is_given_back() -> None:
         assert server.workers.unsent == [REQUEST % (1, 1)]
 
 
-def test_a_request_for_which_there_is_no_socket_is_given_back() -> None:
+def test_request_is_returned_unsent_when_out_of_descriptors() -> None:
     limits = resource.getrlimit(resource.RLIMIT_NOFILE)
     with harness() as server:
         server.send(address_by(address_of(b"127.0.0.1", server.port), TCP), REQUEST % (1, 1))

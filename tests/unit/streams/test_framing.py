@@ -1,4 +1,4 @@
-"""What a stream is cut into is what the same messages are as datagrams, however it comes."""
+"""Stream framing yields the same messages as datagrams would, however the bytes are split."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def framed(*pieces: bytes) -> list[bytes]:
 
 
 def sized(data: bytes) -> bytes | None:
-    """A message as it would come by a stream; None for one whose length could be doubted."""
+    """Return the message as sent on a stream, or None if its length is unreliable."""
     try:
         message = parse(data)
     except BadMessage:
@@ -47,7 +47,7 @@ def sized(data: bytes) -> bytes | None:
 STREAMED = [(case.name, whole) for case in CASES if (whole := sized(case.data)) is not None]
 
 
-def test_there_are_messages_to_cut():
+def test_corpus_has_enough_streamable_messages():
     assert len(STREAMED) > 20
 
 
@@ -63,7 +63,7 @@ def test_torture_messages_in_pieces(data):
 
 
 @given(st.lists(st.integers(1, len(3 * MESSAGE)), max_size=6))
-def test_any_split(cuts):
+def test_framing_is_independent_of_split_points(cuts):
     stun = b"\0\1\1\4" + bytes(16 + 260)
     stream = stun + MESSAGE + PING + MESSAGE + b"\r\n" + MESSAGE + b"\r\n" + stun + MESSAGE
     edges = [0, *sorted(cuts), len(stream)]
@@ -72,13 +72,13 @@ def test_any_split(cuts):
 
 
 @pytest.mark.parametrize("whole", [b"\1\1\0\0" + bytes(16), MESSAGE], ids=["STUN", "SIP"])
-def test_each_is_taken_as_soon_as_it_is_whole(whole):
+def test_message_is_delivered_as_soon_as_it_is_complete(whole):
     for at in range(1, len(whole)):
         assert framed(whole[:at], whole[at:]) == [whole]
         assert framed(whole + whole[:at], whole[at:]) == [whole, whole]
 
 
-def test_line_ends_around_a_message_are_no_ping():
+def test_crlf_around_a_message_is_not_a_ping():
     framer = Framer()
     assert framer.feed(b"\r\n") == []
     assert framer.whole(MESSAGE, 0) is MESSAGE
@@ -87,8 +87,8 @@ def test_line_ends_around_a_message_are_no_ping():
     assert framer.feed(b"\r\n" + PING) == [PING, PING]
 
 
-def test_a_message_in_the_body_of_another_is_none():
-    """As a NOTIFY has one about a transfer, or whoever wants to speak in another's name."""
+def test_message_inside_a_body_is_not_framed_separately():
+    """This occurs in a NOTIFY about a transfer, or in a spoofing attempt."""
     framer, head = Framer(), HEAD + b"Content-Length: %d\r\n\r\n" % len(MESSAGE)
     assert framer.feed(head) == []
     assert framer.whole(MESSAGE, 0) is None
@@ -133,12 +133,12 @@ def test_nothing_is_read_after_a_length_that_cannot_be_trusted(lines, status):
         b"X: 1\r\n\rY: 2\r\nl: 5",
     ],
 )
-def test_a_length_as_devices_write_it(line):
+def test_content_length_variants_are_accepted(line):
     data = HEAD + line + b"\r\n\r\nhi\r\n "
     assert framed(data + data) == [data, data]
 
 
-def test_the_largest_message_is_that_of_a_datagram_wherever_it_begins():
+def test_message_size_limit_equals_the_datagram_limit():
     largest, larger = (
         HEAD + b"l: %d\r\n\r\n%b" % (size, bytes(size))
         for size in (DATAGRAM_BYTES - len(HEAD) - 12, DATAGRAM_BYTES - len(HEAD) - 11)
@@ -149,14 +149,14 @@ def test_the_largest_message_is_that_of_a_datagram_wherever_it_begins():
     assert (framer.whole(larger, 0), framer.feed(larger), framer.fault.status) == (None, [], 513)
 
 
-def test_headers_may_end_in_any_piece():
+def test_header_terminator_may_span_pieces():
     empty = HEAD + b"l: 0\r\n\r\n"
     for at in range(-4, 0):
         assert framed(empty[:at], empty[at:]) == [empty]
         assert framed(empty[:9], empty[9:at], empty[at:]) == [empty]
 
 
-def test_what_is_no_message_ends_the_stream():
+def test_non_sip_data_ends_the_stream():
     for start in (b"\x16\x03\x01\x02\x00\x01", b"\x02\x01\x00\x00", b"\n\n", b"\r", b"\x1f"):
         framer = Framer()
         assert framer.feed(start + MESSAGE) == []
@@ -176,7 +176,7 @@ def test_time_and_memory_are_linear():
 
 
 def pair(data: bytes) -> tuple[bytes, int]:
-    """Branch and kind, which both ways of looking have to find alike."""
+    """Return branch and kind, asserting that `head_of` and `pair_of` agree."""
     head = head_of(data)
     found = data[head.branch : head.branch_end], head.kind
     head = pair_of(data, True)
@@ -185,7 +185,7 @@ def pair(data: bytes) -> tuple[bytes, int]:
 
 
 @pytest.mark.parametrize("data", [data for _, data in STREAMED], ids=[name for name, _ in STREAMED])
-def test_a_message_goes_to_whom_its_datagram_would(data):
+def test_call_id_hash_matches_that_of_the_datagram(data):
     assert head_of(data).call == call_id_hash(data)
     framer = Framer()
     whole = bytes(bytearray(data))
@@ -194,13 +194,13 @@ def test_a_message_goes_to_whom_its_datagram_would(data):
     branch = pair(data)
     second = framer.whole(data + data + data[:-9], len(data))
     assert second == data
-    head = head_of(second)  # which has been read where it lay
+    head = head_of(second)  # already scanned in the buffer
     assert (second[head.branch : head.branch_end], head.kind, head.call) == (
         *branch,
         call_id_hash(data),
     )
     assert framer.whole(data + data[:-9], len(data)) is None
-    framer.feed(MESSAGE[:-9])  # what was read of another says nothing of this one
+    framer.feed(MESSAGE[:-9])  # the scan of another message must not leak into this one
     assert head_of(second).call == call_id_hash(data)
     message = parse(data)
     if message.branch:
@@ -218,7 +218,7 @@ def test_a_message_goes_to_whom_its_datagram_would(data):
         b"Via: SIP/2.0/TCP h|\t;branch=z9hG4bKa|Via: SIP/2.0/TCP g;branch=b|i: c1@x|i: c2@x|l: 0",
     ],
 )
-def test_names_may_be_short_and_stand_apart_from_their_colon(lines):
+def test_header_names_may_be_compact_or_have_space_before_the_colon(lines):
     data = b"OPTIONS sip:x SIP/2.0\r\n" + lines.replace(b"|", b"\r\n") + b"\r\n\r\n"
     assert head_of(data).call == call_id_hash(MESSAGE[:22] + b"\r\nCall-ID: c1@x\r\n\r\n") != 0
     assert pair(data)[0] == b"z9hG4bKa"
@@ -231,14 +231,14 @@ def test_names_may_be_short_and_stand_apart_from_their_colon(lines):
 @pytest.mark.parametrize(
     "rest", [b"\r\nSIP/2.0 200 OK\r\nContent-Length: 0\r\n\r\n", b"X-Content-Length: 0\r\n\r\n"]
 )
-def test_a_datagram_goes_on_with_a_length_though_it_ends_as_if_it_had_one(rest):
-    """Or the next hop closes a connection that all share, or takes the body for a message."""
+def test_content_length_is_added_despite_a_lookalike_at_the_end(rest):
+    """Otherwise the next hop closes a shared connection, or reads the body as a message."""
     sent = with_length(parse(HEAD + rest).data)
     assert framed(sent) == [sent]
     assert parse(sent).body == (HEAD + rest).partition(b"\r\n\r\n")[2]
 
 
-def test_nothing_of_one_message_is_taken_for_another():
+def test_no_scan_state_leaks_between_messages():
     framer, bare = Framer(), b"OPTIONS sip:x SIP/2.0\r\nl: 0\r\n\r\n"
     first = framer.whole(MESSAGE, 0)
     pair_of(bare, True)
@@ -247,12 +247,12 @@ def test_nothing_of_one_message_is_taken_for_another():
     assert (second, head.call, head.branch, head.branch_end) == (bare, 0, 0, 0)
 
 
-def test_another_header_in_the_usual_place_is_no_length():
+def test_other_last_header_is_not_mistaken_for_content_length():
     sent = with_length(HEAD + b"Content-Type: a/b\r\n\r\n")
     assert sent.endswith(b"a/b\r\nContent-Length: 0\r\n\r\n")
 
 
-def test_a_request_and_its_answers_are_paired():
+def test_request_is_paired_with_its_responses():
     request = MESSAGE
     answer = (
         b"SIP/2.0 200 OK\r\nv: SIP/2.0/TCP 192.0.2.9:40001;received=192.0.2.9; branch = z9hG4bKa"
@@ -261,7 +261,7 @@ def test_a_request_and_its_answers_are_paired():
     assert pair(request) == pair(answer) == (b"z9hG4bKa", 1)
 
 
-def test_a_cancel_is_no_invite_and_an_ack_waits_for_nothing():
+def test_invite_cancel_and_ack_are_paired_separately():
     invite = MESSAGE.replace(b"OPTIONS", b"INVITE")
     cancel = MESSAGE.replace(b"OPTIONS", b"CANCEL")
     ack = MESSAGE.replace(b"OPTIONS", b"ACK")
@@ -276,6 +276,7 @@ def test_a_cancel_is_no_invite_and_an_ack_waits_for_nothing():
         assert kind == pair(message)[1], "whatever has come before it"
     first = answer.replace(b"CSeq: 1 CANCEL\r\n", b"").replace(b"Via", b"CSeq: 1 CANCEL\r\nVia")
     assert pair(first) == pair(cancel), "headers may stand in any order"
-    for without in (b"", b", SIP/2.0/TCP 192.0.2.8;branch=z9hG4bKb"):  # the next one's is not its
-        data = HEAD + b"\r\n" + MESSAGE  # nor that of one in its body
+    # the second Via's branch is not used
+    for without in (b"", b", SIP/2.0/TCP 192.0.2.8;branch=z9hG4bKb"):
+        data = HEAD + b"\r\n" + MESSAGE  # nor is that of a message in the body
         assert pair(data.replace(b";branch=z9hG4bKa", without, 1))[0] == b""

@@ -1,4 +1,4 @@
-"""Whom a balancer names, in both versions of the PROXY protocol."""
+"""Parsing the client address from PROXY protocol v1 and v2 headers."""
 
 import pytest
 
@@ -6,7 +6,7 @@ from proxy.streams.proxy_protocol import SIGNATURE, NoProxy, read_header
 
 V4 = SIGNATURE + b"\x21\x11\0\x0c" + bytes([192, 0, 2, 7, 10, 0, 0, 1]) + b"\x9c\x41\x13\xc4"
 V6 = SIGNATURE + b"\x21\x21\0\x27" + bytes.fromhex("20010db8" + "00" * 11 + "07") + bytes(16)
-V6 += b"\x9c\x41\x13\xc5\x04\0\0"  # with an extra behind it
+V6 += b"\x9c\x41\x13\xc5\x04\0\0"  # followed by a TLV
 LONG = b"2001:0db8:0000:0000:0000:0000:0000:0007"
 
 
@@ -24,14 +24,14 @@ LONG = b"2001:0db8:0000:0000:0000:0000:0000:0007"
         (V6, b"[2001:db8::7]:40001"),
         (V6[:-3].replace(b"\0\x27", b"\0\x24"), b"[2001:db8::7]:40001"),
         (SIGNATURE + b"\x20\0\0\0", None),
-        (V4.replace(b"\x21", b"\x20"), None),  # its own check, whatever it says besides
-        (SIGNATURE + b"\x21\x31\x0f\xf0" + bytes(4_080), None),  # a unix socket's, with extras
-        (V4.replace(b"\x21\x11", b"\x21\x12"), None),  # of datagrams
-        (SIGNATURE + b"\x21\x11\0\x0b" + bytes(11), None),  # too short for what it says
+        (V4.replace(b"\x21", b"\x20"), None),  # a LOCAL health check; the addresses are ignored
+        (SIGNATURE + b"\x21\x31\x0f\xf0" + bytes(4_080), None),  # a Unix socket, with TLVs
+        (V4.replace(b"\x21\x11", b"\x21\x12"), None),  # datagram transport
+        (SIGNATURE + b"\x21\x11\0\x0b" + bytes(11), None),  # too short for its address family
         (SIGNATURE + b"\x21\x21\0\x23" + bytes(35), None),
     ],
 )
-def test_header(header, named):
+def test_header_is_parsed_once_complete(header, named):
     for end in range(min(len(header), 256)):
         assert read_header(header[:end]) is None
     found = read_header(header + b"OPTIONS sip:")
@@ -61,6 +61,6 @@ def test_header(header, named):
         SIGNATURE + b"\x21\x11\xff\xff",
     ],
 )
-def test_no_header(data):
+def test_invalid_header_is_rejected(data):
     with pytest.raises(NoProxy):
         read_header(data)

@@ -1,4 +1,4 @@
-"""Requests are said again until somebody answers, or nobody waits any more."""
+"""Requests from connections are retransmitted internally until a response or a timeout."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def repeating(most: int = 1_000) -> tuple[Timers, list[tuple[Any, bytes]], Repet
     return timers, said, Repetition(timers, most, say)
 
 
-def test_a_request_is_repeated_until_it_is_answered():
+def test_request_is_retransmitted_until_it_gets_a_response():
     timers, said, held = repeating()
     hold(held, "phone", INVITE, 100.0)
     hold(held, "other", REGISTER, 100.0)
@@ -53,8 +53,8 @@ def test_a_request_is_repeated_until_it_is_answered():
     assert said == []
     timers.fire_due(100.6)
     assert said == [("phone", INVITE), ("other", REGISTER)]
-    answered(held, "other", INVITE)  # that was somebody else's
-    answered(held, "phone", request("CANCEL", 1))  # and that another request
+    answered(held, "other", INVITE)  # a response on another connection
+    answered(held, "phone", request("CANCEL", 1))  # a response to another method
     assert held.count == 2
     assert [held.has(way) for way in ("phone", "other", "third")] == [True, True, False]
     answered(held, "phone", INVITE)
@@ -65,7 +65,7 @@ def test_a_request_is_repeated_until_it_is_answered():
 
 
 @pytest.mark.parametrize(("way", "times"), [("phone", 10), ("closed", 1)])
-def test_it_is_given_up_when_its_sender_has_or_is_gone(way, times):
+def test_retransmission_stops_on_timeout_or_closed_connection(way, times):
     timers, said, held = repeating()
     hold(held, way, BYE, 0.0)
     for tenth in range(500):
@@ -74,7 +74,7 @@ def test_it_is_given_up_when_its_sender_has_or_is_gone(way, times):
     assert (held.waiting, held.count, len(timers)) == (0, 0, 0)
 
 
-def test_what_is_held_has_a_bound():
+def test_memory_for_pending_requests_is_limited():
     timers, said, held = repeating(len(INVITE))
     hold(held, "phone", BYE, 0.0)
     hold(held, "phone", INVITE, 0.0)
@@ -85,7 +85,7 @@ def test_what_is_held_has_a_bound():
     assert said == [("phone", INVITE)]
 
 
-def test_a_request_that_is_sent_again_is_held_once():
+def test_duplicate_request_is_stored_once():
     timers, said, held = repeating()
     hold(held, "phone", request("CANCEL", 3), 0.0)
     hold(held, "phone", BYE, 0.0)
@@ -100,14 +100,14 @@ def test_a_request_that_is_sent_again_is_held_once():
     assert (held.count, held.has("phone")) == (1, False)
 
 
-def test_an_answer_is_known_by_its_branch_alone_while_nothing_is_cancelled():
+def test_response_is_matched_by_branch_alone_unless_a_cancel_is_pending():
     _, _, held = repeating()
     hold(held, "phone", BYE, 0.0)
     held.answered("phone", pair_of(answer(BYE), False), answer(BYE))
     assert held.count == 0
 
 
-def test_what_has_been_answered_keeps_no_connection_in_memory():
+def test_completed_request_keeps_no_reference_to_its_connection():
     _, _, held = repeating()
     way = {"a connection"}
     hold(held, way, BYE, 0.0)
@@ -117,11 +117,11 @@ def test_what_has_been_answered_keeps_no_connection_in_memory():
     assert left() is None
 
 
-def test_ten_thousand_requests_find_their_answers():
+def test_ten_thousand_requests_are_matched_to_their_responses():
     timers, said, held = repeating(1 << 30)
     requests = [request("INVITE", number) for number in range(10_000)]
     ways = ["a", "b", "c"]
-    for _ in range(2):  # what has held one holds another later
+    for _ in range(2):  # the second round reuses the entries
         for at, each in enumerate(requests):
             hold(held, ways[at % 3], each, 0.0)
         assert held.count == 10_000
@@ -133,7 +133,7 @@ def test_ten_thousand_requests_find_their_answers():
     assert (held.waiting, said) == (0, [])
 
 
-def test_what_was_never_to_be_repeated_is_forgotten():
+def test_request_stored_without_retransmission_expires():
     timers, said = Timers(), []
     held = Repetition(timers, 1_000, lambda *what: bool(said.append(what)), LAST_S)
     hold(held, "phone", BYE, 0.0)

@@ -1,4 +1,4 @@
-"""[tls] and [streams]: certificates as people make, glue and save them, and names of web pages."""
+"""[tls] and [streams] settings: real-world certificate files and WebSocket origins."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def openssl(*words: str | Path, given: bytes = b"") -> bytes:
 
 @pytest.fixture(scope="module")
 def pki(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A root, one that it vouches for, and below that `leaf`."""
+    """Create a root CA, an intermediate CA and a `leaf` certificate; return the directory."""
     folder = tmp_path_factory.mktemp("pki")
     root = certificate(folder, "Root", stem="root")
     for name, by, extension in (
@@ -55,7 +55,7 @@ def der(path: Path) -> bytes:
     return ssl.PEM_cert_to_DER_cert(path.read_text())
 
 
-def test_forms_of_a_certificate(pki: Path, tmp_path: Path) -> None:
+def test_certificate_encodings_are_accepted(pki: Path, tmp_path: Path) -> None:
     plain = (pki / "leaf.crt").read_bytes()
     for data in (
         plain,
@@ -75,7 +75,7 @@ def test_forms_of_a_certificate(pki: Path, tmp_path: Path) -> None:
         assert found.pairs[0].chain == (der(pki / "leaf.crt"),)
 
 
-def test_forms_of_a_key(pki: Path, tmp_path: Path) -> None:
+def test_key_encodings_are_accepted(pki: Path, tmp_path: Path) -> None:
     plain = (pki / "leaf.key").read_bytes()
     descriptors = len(os.listdir("/proc/self/fd"))
     for data in (
@@ -91,7 +91,9 @@ def test_forms_of_a_key(pki: Path, tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("order", ["root middle stray leaf", "leaf stray leaf root middle"])
-def test_a_bundle_in_any_order_glued_together(pki: Path, tmp_path: Path, order: str) -> None:
+def test_concatenated_bundle_is_accepted_in_any_order(
+    pki: Path, tmp_path: Path, order: str
+) -> None:
     certificate(pki, "stray", stem="stray")
     parts = [(pki / f"{name}.crt").read_text().strip() for name in order.split()]
     (tmp_path / "all.pem").write_text("".join(parts) + (pki / "leaf.key").read_text().strip())
@@ -104,10 +106,10 @@ def test_a_bundle_in_any_order_glued_together(pki: Path, tmp_path: Path, order: 
 @pytest.mark.parametrize(
     ("subject", "names"), [("/O=Office", ()), ("/O=b/CN=sip.test", ("sip.test",))]
 )
-def test_an_old_certificate_is_shown_by_its_common_name(
+def test_certificate_without_san_uses_its_common_name(
     pki: Path, tmp_path: Path, subject: str, names: tuple[str, ...]
 ) -> None:
-    """Or without any name; of two that are alike the first is shown."""
+    """It may have no name at all; of two with the same name, the first is presented."""
     made = openssl("req", "-x509", "-new", "-key", pki / "leaf.key", "-subj", subject)
     (tmp_path / "some.crt").write_bytes(made)
     pairs = [
@@ -122,7 +124,9 @@ def test_an_old_certificate_is_shown_by_its_common_name(
     assert found.servers == [found.server, found.by_name["sip.test"]]
 
 
-def test_every_name_counts_and_a_whole_one_before_a_wildcard(pki: Path, tmp_path: Path) -> None:
+def test_sni_matches_every_san_and_prefers_exact_names_to_wildcards(
+    pki: Path, tmp_path: Path
+) -> None:
     wide = certificate(tmp_path, "a.example", more=",DNS:b.example,DNS:*.test")
     files = [(pki / "root.crt", pki / "root.key"), wide, (pki / "leaf.crt", pki / "leaf.key")]
     first, *more = ({"certificate": made, "key": key} for made, key in files)
@@ -138,7 +142,7 @@ def test_every_name_counts_and_a_whole_one_before_a_wildcard(pki: Path, tmp_path
         assert phone.getpeercert(True) == der(files[place][0]), name
 
 
-def test_we_call_with_the_first_certificate_and_the_ciphers_of_the_file(pki: Path) -> None:
+def test_client_uses_the_first_certificate_and_the_configured_ciphers(pki: Path) -> None:
     cipher = "ECDHE-ECDSA-AES128-GCM-SHA256"
     first, more = (
         {"certificate": pki / f"{name}.crt", "key": pki / f"{name}.key"}
@@ -149,11 +153,11 @@ def test_we_call_with_the_first_certificate_and_the_ciphers_of_the_file(pki: Pat
     for context in (*made.servers, made.client):
         older = [each["name"] for each in context.get_ciphers() if each["protocol"] != "TLSv1.3"]
         assert older == [cipher]
-    made.client.maximum_version = ssl.TLSVersion.TLSv1_2  # where a client hears of a refusal
-    shake_hands(made.servers[0], made.client)  # nobody vouches for the other
+    made.client.maximum_version = ssl.TLSVersion.TLSv1_2  # with TLS 1.2 the client sees a rejection
+    shake_hands(made.servers[0], made.client)  # the other certificate is not trusted
 
 
-def test_a_short_key_of_old_phones_serves_if_the_ciphers_allow_it(tmp_path: Path) -> None:
+def test_1024_bit_key_is_accepted_if_the_ciphers_allow_it(tmp_path: Path) -> None:
     both = tmp_path / "both.pem"
     made = ("-newkey", "rsa:1024", "-nodes", "-subj", "/CN=old.test", "-keyout", "-")
     both.write_bytes(openssl("req", "-x509", *made))
@@ -161,7 +165,7 @@ def test_a_short_key_of_old_phones_serves_if_the_ciphers_allow_it(tmp_path: Path
     assert found.facts[0].names == ("old.test",)
 
 
-def test_what_is_something_else(pki: Path, tmp_path: Path) -> None:
+def test_wrong_file_contents_are_explained(pki: Path, tmp_path: Path) -> None:
     crt, key = pki / "leaf.crt", pki / "leaf.key"
     locked = ["pkcs8", "-topk8", "-passout", "pass:secret", "-in", key]
     request = openssl("req", "-new", "-key", key, "-subj", "/CN=a")
@@ -203,7 +207,7 @@ def test_what_is_something_else(pki: Path, tmp_path: Path) -> None:
         load(tmp_path / "both", None)
 
 
-def test_authorities_in_any_form(pki: Path, tmp_path: Path) -> None:
+def test_ca_files_are_accepted_in_any_encoding(pki: Path, tmp_path: Path) -> None:
     trusted = (pki / "root.crt", pki / "middle.crt")
     (tmp_path / "ca").write_bytes(b"\xef\xbb\xbf" + b"".join(map(Path.read_bytes, trusted)))
     settings = TlsSettings(
@@ -231,8 +235,8 @@ def test_authorities_in_any_form(pki: Path, tmp_path: Path) -> None:
 
 
 @pytest.mark.usefixtures("tokyo")
-def test_when_it_holds(pki: Path, tmp_path: Path) -> None:
-    """A server starts with one that has ended, and says so."""
+def test_certificate_validity_period_is_reported(pki: Path, tmp_path: Path) -> None:
+    """The server starts with an expired certificate and warns about it."""
     again = openssl("x509", "-in", pki / "leaf.crt", "-signkey", pki / "leaf.key", "-days", "0")
     (tmp_path / "old.crt").write_bytes(again)
     old = load(tmp_path / "old.crt", pki / "leaf.key")
@@ -265,7 +269,7 @@ def test_when_it_holds(pki: Path, tmp_path: Path) -> None:
         ("chrome-extension://abcdefghijklmnop", "chrome-extension://abcdefghijklmnop"),
         ("file://", "file://"),
         ("null", "null"),
-        ("NULL", "NULL"),  # case is of no matter
+        ("NULL", "NULL"),  # case does not matter
         ("FILE://", "FILE://"),
         ("ws://localhost:80", "http://localhost"),
         ("ws://localhost:443", "http://localhost:443"),
@@ -279,7 +283,7 @@ def test_when_it_holds(pki: Path, tmp_path: Path) -> None:
         ("https://büro.example", "https://xn--bro-hoa.example"),
     ],
 )
-def test_pages_are_known_as_browsers_send_them(written, sent):
+def test_origins_are_normalized_as_browsers_send_them(written, sent):
     settings = StreamSettings(origins=[written])
     assert (settings.origins, settings.mistakes) == ((sent,), [])
 
@@ -294,13 +298,13 @@ def test_pages_are_known_as_browsers_send_them(written, sent):
         ("https://phone.example.com:port", "names no page"),
     ],
 )
-def test_what_would_never_match_is_for_check_to_say(origin, said):
+def test_origin_that_can_never_match_is_reported_by_check(origin, said):
     settings = StreamSettings(origins=[origin, "https://phone.example.com", origin])
     assert settings.origins[0] == origin
     assert [f'origins: "{origin}" {said}' in each for each in settings.mistakes] == [True, True]
 
 
 @pytest.mark.parametrize(("files", "usual"), [(1_024, 100), (4_096, 3_096), (1 << 20, 100_000)])
-def test_connections_are_as_many_as_there_may_be_open_files(files, usual, monkeypatch):
+def test_default_connection_limit_follows_the_open_file_limit(files, usual, monkeypatch):
     monkeypatch.setattr(resource, "getrlimit", lambda _: (256, files))
     assert StreamSettings().connections == usual

@@ -1,4 +1,4 @@
-"""From a worker to connections: the one of a request, and what there is when that has ended."""
+"""Sending from a worker to a connection, and the fallback once it has closed."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ REQUEST = b"INVITE sip:a@b SIP/2.0\r\n" + HEADERS
 
 
 class Sending:
-    """One connection from 192.0.2.9:40001, and what a worker sends there."""
+    """A `StreamSender` with one open connection from 192.0.2.9:40001."""
 
     def __init__(self, transport: int) -> None:
         self.flows = FlowTable.create(0, 7)
@@ -58,8 +58,8 @@ class Sending:
         return Address.from_sockaddr(sockaddr)
 
 
-def test_where_requests_and_answers_go_when_a_connection_has_ended() -> None:
-    """Nobody calls a browser; others are called at the port in their Via."""
+def test_routing_of_requests_and_responses_after_a_connection_closed() -> None:
+    """WebSocket clients cannot be connected to; others are reached at their Via port."""
     called = address_by(address_of(b"192.0.2.9", 5070), TCP)
     for transport, elsewhere in ((TCP, called), (WS, None)):
         sending, found = Sending(transport), []
@@ -70,7 +70,7 @@ def test_where_requests_and_answers_go_when_a_connection_has_ended() -> None:
         assert found == [(there, there), (None, there), (None, elsewhere)]
 
 
-def test_nobody_hears_that_his_request_goes_on_before_it_does() -> None:
+def test_requests_are_queued_before_responses() -> None:
     sending = Sending(TCP)
     both = [(data, sending.address, STREAM_LISTENERS, None) for data in (RESPONSE, REQUEST)]
     assert sending.sender.take(both * 2, []) == []
@@ -78,14 +78,14 @@ def test_nobody_hears_that_his_request_goes_on_before_it_does() -> None:
     assert [data for *_, data in sending.mailbox.inbox.pop(10)] == [REQUEST] * 2 + [RESPONSE] * 2
 
 
-def test_what_is_no_streams_is_given_back() -> None:
+def test_datagrams_are_returned_to_the_caller() -> None:
     sending, phone = Sending(TCP), address_of(b"192.0.2.9", 5060)
     datagram = (REQUEST, phone, 0, None)
     assert sending.sender.take([datagram, (REQUEST, sending.address, 0, None)], []) == [datagram]
 
 
-def test_somebody_is_called_by_a_process_that_is_there() -> None:
-    """While there is none the request cannot leave."""
+def test_outgoing_connection_uses_a_running_streams_process() -> None:
+    """While none is running, the request cannot be sent."""
     sending = Sending(TCP)
     sending.flows.enter(NOBODY)
     sending.address = address_by(address_of(b"192.0.2.77", 5060), TCP)
@@ -106,7 +106,7 @@ def test_somebody_is_called_by_a_process_that_is_there() -> None:
     assert [is_readable(each.eventfd) for each in mailboxes] == asleep == [True, True]
 
 
-def test_an_answer_whose_process_is_gone_with_the_connection_leaves_by_another() -> None:
+def test_response_uses_another_streams_process_if_its_own_is_gone() -> None:
     sending, gone = Sending(TCP), FlowTable.create(1, 7)
     sending.sender.flows.tables.append(gone)
     flow = gone.open(0, STREAM_LISTENERS, TCP, False, 0, address_of(b"192.0.2.9", 1).sockaddr)
@@ -115,7 +115,7 @@ def test_an_answer_whose_process_is_gone_with_the_connection_leaves_by_another()
     assert sending.goes_to(RESPONSE) == address_by(address_of(b"192.0.2.9", 5070), TCP)
 
 
-def test_a_full_ring_is_a_failure_and_who_sleeps_is_woken() -> None:
+def test_full_ring_fails_the_send_and_a_sleeping_process_is_woken() -> None:
     sending, failed = Sending(TCP), []
     assert sending.mailbox.inbox.announce_sleep()
     large = REQUEST.ljust(20_000, b"x")
@@ -128,11 +128,11 @@ def test_a_full_ring_is_a_failure_and_who_sleeps_is_woken() -> None:
 
 
 @pytest.mark.parametrize("way", ["to a connection", "from a connection", "into the history"])
-def test_what_nobody_sends_again_waits_for_a_ring_that_is_busy(way: str, monkeypatch) -> None:
+def test_message_that_is_never_resent_waits_for_a_busy_ring(way: str, monkeypatch) -> None:
     def hold() -> None:
         ring.arena.lock(layout.HEADER_BYTES)
         os.write(holds, b".")
-        time.sleep(0.03)  # it has to wait for a processor
+        time.sleep(0.03)  # simulate preemption
         ring.arena.unlock(layout.HEADER_BYTES)
 
     monkeypatch.setattr("proxy.shm.inbox.LONG_WAIT_NS", 30_000_000_000)
@@ -154,7 +154,7 @@ def test_what_nobody_sends_again_waits_for_a_ring_that_is_busy(way: str, monkeyp
 
 
 @pytest.mark.parametrize("method", ["INVITE", "BYE"])
-def test_who_asked_hears_that_the_request_has_reached_nobody(tmp_path: Path, method: str) -> None:
+def test_unsent_request_fails_its_client_transaction(tmp_path: Path, method: str) -> None:
     world, caller = World(tmp_path), Caller()
     request = REQUEST.replace(b"Content-Length", b"Max-Forwards: 70\r\nContent-Length")
     layer, request = world.worker.layer, request.replace(b"INVITE", method.encode())

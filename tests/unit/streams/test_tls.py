@@ -1,4 +1,4 @@
-"""TLS as phones and trunks need it, by real handshakes."""
+"""TLS for phones and trunks, tested with real handshakes."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ def client(ciphers: str = "DEFAULT", newest: ssl.TLSVersion | None = None) -> ss
 
 
 def meanwhile(server: Harness, act: Callable[[], Any]) -> Any:
-    """What `act` gives, while the server goes on."""
+    """Run `act` in a thread while stepping the server; return its result or OSError."""
     found: list[Any] = []
 
     def run() -> None:
@@ -74,7 +74,7 @@ def call(server: Harness, context: ssl.SSLContext, name: str | None = None) -> A
     return meanwhile(server, lambda: context.wrap_socket(raw, server_hostname=name))
 
 
-def test_a_request_and_its_answer(settings: TlsSettings) -> None:
+def test_request_and_response_over_tls(settings: TlsSettings) -> None:
     with harness(transport=TLS, tls=settings) as server, call(server, client()) as phone:
         phone.sendall(REQUEST % (1, 1))
         server.turns()
@@ -94,9 +94,7 @@ def test_a_request_and_its_answer(settings: TlsSettings) -> None:
 
 
 @pytest.mark.parametrize("ciphers", ["AES256-SHA:@SECLEVEL=0", "ECDHE-RSA-AES128-SHA:@SECLEVEL=0"])
-def test_old_phones_find_the_certificate_that_they_know(
-    settings: TlsSettings, ciphers: str
-) -> None:
+def test_rsa_only_clients_get_the_rsa_certificate(settings: TlsSettings, ciphers: str) -> None:
     old = client(ciphers, ssl.TLSVersion.TLSv1_2)
     with harness(transport=TLS, tls=settings) as server:
         for name in (None, "sip.test"):
@@ -104,14 +102,14 @@ def test_old_phones_find_the_certificate_that_they_know(
                 assert phone.cipher()[0] == ciphers.partition(":")[0]
 
 
-def test_the_oldest_version_is_the_configured_one(settings: TlsSettings) -> None:
+def test_minimum_tls_version_is_configurable(settings: TlsSettings) -> None:
     for name, version in (("1.2", ssl.TLSVersion.TLSv1_2), ("1.3", ssl.TLSVersion.TLSv1_3)):
         asked = settings.model_copy(update={"minimum_version": name})
         made = Certificates(asked)
         assert made.server.minimum_version == made.client.minimum_version == version
 
 
-def test_the_certificate_that_was_asked_for(settings: TlsSettings, folder: Path) -> None:
+def test_certificate_is_selected_by_sni(settings: TlsSettings, folder: Path) -> None:
     shown = {}
     with harness(transport=TLS, tls=settings) as server:
         for name in ("sip.test", "A.Other.test", "Third.test", "unknown.test", None):
@@ -125,8 +123,8 @@ def test_the_certificate_that_was_asked_for(settings: TlsSettings, folder: Path)
     assert shown == usual | {"A.Other.test": other, "Third.test": third}
 
 
-def test_each_name_is_shown_a_certificate_that_has_it(tmp_path: Path) -> None:
-    """Also where another one shares some of its names."""
+def test_each_sni_name_gets_a_certificate_that_covers_it(tmp_path: Path) -> None:
+    """This holds even if another certificate shares some of its names."""
     path, key = certificate(tmp_path, "a.test")
     more = certificate(tmp_path, "a.test", stem="more", more=",DNS:B.test")
     pairs = {"more": [{"certificate": more[0], "key": more[1]}]}
@@ -151,7 +149,7 @@ def test_a_renewed_certificate_leaves_connections_alone(tmp_path: Path) -> None:
         assert server.workers.messages[0][1] == REQUEST % (1, 1)
 
 
-def test_no_tls_is_counted_and_closed(settings: TlsSettings) -> None:
+def test_non_tls_data_is_counted_and_closed(settings: TlsSettings) -> None:
     with harness(transport=TLS, tls=settings) as server, server.call() as phone:
         for piece, left in ((b"\x16\x03", 1), (REQUEST % (1, 1), 0)):
             phone.sendall(piece)
@@ -165,7 +163,7 @@ def test_no_tls_is_counted_and_closed(settings: TlsSettings) -> None:
 def greeted(
     context: ssl.SSLContext | None, theirs: ssl.SSLContext | None = None
 ) -> tuple[TlsLayer, TlsLayer]:
-    """A server and a phone that have shaken hands."""
+    """Return a server and a client TLS layer that have completed the handshake."""
     assert context is not None
     server, phone = TlsLayer(context, True), TlsLayer(theirs or client(), False)
     heard: bytes | None = b""
@@ -176,8 +174,8 @@ def greeted(
     return server, phone
 
 
-def test_what_a_handshake_says_is_kept_until_it_is_sent(settings: TlsSettings) -> None:
-    """Something may come before our socket takes it."""
+def test_handshake_output_is_buffered_until_sent(settings: TlsSettings) -> None:
+    """More input may arrive before the socket accepts the output."""
     context = Certificates(settings).server
     assert context is not None
     server, phone = TlsLayer(context, True), TlsLayer(client(), False)
@@ -190,8 +188,8 @@ def test_what_a_handshake_says_is_kept_until_it_is_sent(settings: TlsSettings) -
     assert server.said
 
 
-def test_what_tls_answers_by_itself_later_is_to_be_written(settings: TlsSettings) -> None:
-    """As when it is asked for a certificate."""
+def test_post_handshake_output_is_written(settings: TlsSettings) -> None:
+    """An example is the response to a post-handshake certificate request."""
     context, theirs = Certificates(settings).servers[0], client()
     context.verify_mode = ssl.CERT_OPTIONAL
     context.post_handshake_auth = theirs.post_handshake_auth = True
@@ -204,7 +202,7 @@ def test_what_tls_answers_by_itself_later_is_to_be_written(settings: TlsSettings
     assert trunk.decrypted(ours.taken()) == b"me"
 
 
-def test_records_in_any_pieces(settings: TlsSettings) -> None:
+def test_records_are_decrypted_however_they_are_split(settings: TlsSettings) -> None:
     certificates = Certificates(settings)
     assert certificates.server is not None
     server, phone = greeted(certificates.server)
@@ -217,13 +215,13 @@ def test_records_in_any_pieces(settings: TlsSettings) -> None:
         server.decrypted(phone.encrypted(b"two ") + phone.encrypted(b"records")) == b"two records"
     )
     said = phone.encrypted(b"first") + phone.encrypted(bytes(70_000))
-    end = 14 + int.from_bytes(said[12:14], "big")  # so what lies between looks like a record
+    end = 14 + int.from_bytes(said[12:14], "big")  # makes the middle piece look like a record
     heard = [server.decrypted(each) for each in (said[:9], said[9:end])]
     assert phone.decrypted(server.encrypted(b"meanwhile")) == b"meanwhile"
     assert b"".join(heard) + server.decrypted(said[end:]) == b"first" + bytes(70_000)
 
 
-def test_nothing_of_one_connection_reaches_another(settings: TlsSettings) -> None:
+def test_no_state_leaks_between_connections(settings: TlsSettings) -> None:
     context = Certificates(settings).server
     one, other = greeted(context), greeted(context)
     half = one[1].encrypted(b"one")
@@ -249,7 +247,9 @@ def test_nothing_of_one_connection_reaches_another(settings: TlsSettings) -> Non
 
 
 @pytest.mark.parametrize("proxies", [(), ("127.0.0.0/8",)])
-def test_a_browser_that_does_not_wait_for_its_upgrade(settings: TlsSettings, proxies) -> None:
+def test_frame_sent_before_the_websocket_upgrade_completes_is_handled(
+    settings: TlsSettings, proxies
+) -> None:
     request = REQUEST % (1, 1)
     greeting = (
         b"GET / HTTP/1.1\r\nHost: sip.test\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n"
@@ -268,8 +268,8 @@ def test_a_browser_that_does_not_wait_for_its_upgrade(settings: TlsSettings, pro
         assert [browser.recv(4096)[:4] for _ in range(2)] == [b"HTTP", b"\x88\x02\x03\xe9"]
 
 
-def test_tickets_where_they_save_work(settings: TlsSettings, folder: Path) -> None:
-    """Not where ECDSA stands for one of the same names."""
+def test_session_tickets_are_issued_only_for_rsa(settings: TlsSettings, folder: Path) -> None:
+    """None are issued if an ECDSA certificate covers one of the same names."""
     path, key = certificate(folder, "old.test", "rsa", more=",DNS:third.test")
     _, other, third = settings.more
     for more, tickets in (((), 1), ((other,), 1), ((third,), 0)):
@@ -278,24 +278,24 @@ def test_tickets_where_they_save_work(settings: TlsSettings, folder: Path) -> No
         assert context.num_tickets == tickets
 
 
-def test_who_says_nothing_keeps_nobody_from_shaking_hands(settings: TlsSettings) -> None:
+def test_silent_connections_do_not_block_handshakes(settings: TlsSettings) -> None:
     few = {"handshakes": 2, "connections": 100}
     with harness(transport=TLS, tls=settings, **few) as server, ExitStack() as stack:
         for _ in range(14):
             stack.enter_context(socket.create_connection(("127.0.0.1", server.port)))
-        deadline = time.monotonic() + 30  # the kernel keeps who is silent for a second
+        deadline = time.monotonic() + 30  # the kernel defers silent connections for a second
         while len(server.loop.quiet) < 10 and time.monotonic() < deadline:
             server.turns(1)
             assert server.loop.admission.handshakes <= 2
         server.turns(20)
-        assert len(server.loop.quiet) == 10  # one in ten of all; the others are closed
+        assert len(server.loop.quiet) == 10  # a tenth of the limit; the others are closed
         with call(server, client()) as phone:
             phone.sendall(REQUEST % (1, 1))
             server.turns()
             assert server.workers.messages
 
 
-def test_we_call_by_tls_and_look_at_the_name(folder: Path) -> None:
+def test_outgoing_tls_verifies_the_server_name(folder: Path) -> None:
     path, key = certificate(folder, "trunk.test")
     settings = TlsSettings(certificate=path, key=key, server_ca=path, client_ca=path)
     with (
@@ -312,7 +312,7 @@ def test_we_call_by_tls_and_look_at_the_name(folder: Path) -> None:
         assert (caller.name, data) == (b"trunk.test", REQUEST % (1, 1)), "we prove who we are"
         assert server.workers.unsent == [REQUEST % (2, 2)]
         assert [each["reason"] for _, each in server.log.warnings] == ["CERTIFICATE_VERIFY_FAILED"]
-        # Its Contact names an address, which no certificate bears.
+        # The Contact has an IP address, which no certificate covers.
         server.send(address_by(address, TLS, 0, address.host), REQUEST % (3, 3))
         server.send(address_by(address, TLS, 0, b"trunk.test"), REQUEST % (4, 4))
         for _ in range(5):
@@ -326,14 +326,14 @@ def test_we_call_by_tls_and_look_at_the_name(folder: Path) -> None:
         trunk.turns(), server.turns()
         ((source, data),) = server.workers.messages
         assert (data, source.name) == (REQUEST % (5, 5), b""), "it has not signed in"
-        with call(server, client()) as guest:  # nor has he, who may be anybody there
+        with call(server, client()) as guest:  # an unauthenticated client could be any host there
             there = address_of(b"127.0.0.1", guest.getsockname()[1])
             server.send(address_by(there, TLS, 0, there.host), REQUEST % (6, 6))
             server.turns()
             assert server.workers.unsent[1:] == [REQUEST % (6, 6)]
 
 
-def test_mistakes_are_sentences(tmp_path: Path) -> None:
+def test_certificate_errors_have_clear_messages(tmp_path: Path) -> None:
     path, key = certificate(tmp_path, "sip.test")
     other = certificate(tmp_path, "other.test")[1]
     for pair, reason in (
@@ -346,7 +346,7 @@ def test_mistakes_are_sentences(tmp_path: Path) -> None:
     assert Certificates(TlsSettings(certificate=path, key=key)).days_left == 29
 
 
-def test_a_trunk_is_known_by_the_names_in_its_certificate(
+def test_trunk_is_identified_by_its_client_certificate_names(
     settings: TlsSettings, folder: Path
 ) -> None:
     path, key = certificate(folder, "trunk.test", stem="client", more=",URI:sip:b.test")
@@ -365,14 +365,14 @@ def test_a_trunk_is_known_by_the_names_in_its_certificate(
                 assert meanwhile(server, lambda sock=phone: sock.recv(4096)) == ANSWER % (1, 1)
 
 
-def test_a_last_word_is_answered_by_ours(settings: TlsSettings) -> None:
+def test_close_notify_is_reciprocated(settings: TlsSettings) -> None:
     with harness(transport=TLS, tls=settings) as server, call(server, client()) as phone:
         phone.sendall(REQUEST % (1, 1))
         server.turns()
         source = again(server.workers.messages[0][0])
         phone.settimeout(0.2)
         with pytest.raises(TimeoutError):
-            phone.unwrap()  # it has said its own, and waits for ours
+            phone.unwrap()  # sends close_notify and waits for the server's
         server.turns()
         phone.settimeout(5)
         server.send(source, ANSWER % (1, 1))
@@ -385,8 +385,8 @@ def test_a_last_word_is_answered_by_ours(settings: TlsSettings) -> None:
             meanwhile(server, other.unwrap).close()
 
 
-def test_a_trunk_that_tls_lets_nobody_write_to_loses_its_connection(folder: Path) -> None:
-    """Half its ticket has come, which holds our large certificate; so it is in a renegotiation."""
+def test_connection_is_closed_when_tls_blocks_writing(folder: Path) -> None:
+    """Half of a ticket holding the large certificate has arrived, as in a renegotiation."""
     path, key = certificate(folder, "trunk.test", stem="large", more=",DNS:many.test" * 1_600)
     settings = TlsSettings(certificate=path, key=key, server_ca=path, client_ca=path)
     (context, *_) = Certificates(settings).servers
@@ -409,21 +409,21 @@ def test_a_trunk_that_tls_lets_nobody_write_to_loses_its_connection(folder: Path
 
 
 @pytest.mark.parametrize("name", [b"a..test", b"a" * 64, b"a." * 200 + b"test"])
-def test_a_via_with_a_name_that_tls_cannot_ask_for_gets_no_answer(
+def test_response_is_dropped_if_the_via_host_is_invalid_for_sni(
     settings: TlsSettings, name: bytes
 ) -> None:
     with harness(transport=TLS, tls=settings) as server, socket.create_server(HERE) as there:
         port = there.getsockname()[1]
         answer = (ANSWER % (1, 1)).replace(b"TCP 192.0.2.9", b"TLS %b:%d" % (name, port))
         answer = answer.replace(b"Call-ID", b"f: <sip:a@b>;tag=1\r\nt: <sip:a@b>\r\nCall-ID")
-        server.send(address_by(address_of(b"127.0.0.1", port), TLS, 7), answer)  # which is gone
+        server.send(address_by(address_of(b"127.0.0.1", port), TLS, 7), answer)  # a closed flow
         server.turns(2)
         assert (server.loop.connections, server.loop.to, server.workers.unsent) == ({}, {}, [])
         assert server.log.warnings == [], "phones come and go"
 
 
-def test_who_hangs_up_on_our_greeting_gives_requests_back_at_once() -> None:
-    """He needs no name where we do not look at it."""
+def test_close_during_our_handshake_returns_requests_at_once() -> None:
+    """No server name is needed when servers are not verified."""
     settings = TlsSettings(verify_servers=False)
     with harness(transport=TLS, tls=settings) as server, socket.create_server(HERE) as there:
         to = address_by(address_of(b"127.0.0.1", there.getsockname()[1]), TLS)
@@ -436,7 +436,7 @@ def test_who_hangs_up_on_our_greeting_gives_requests_back_at_once() -> None:
 
 
 def all_but_greeted(server: Harness, below: socket.socket) -> TlsLayer:
-    """A phone that has the end of its handshake yet to send."""
+    """Return a client TLS layer that has yet to send its last handshake message."""
     below.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     phone, heard = TlsLayer(client(), False), b""
     while phone.shake_hands(heard) is None:
@@ -446,8 +446,8 @@ def all_but_greeted(server: Harness, below: socket.socket) -> TlsLayer:
     return phone
 
 
-def test_a_last_word_right_behind_the_handshake_is_answered(settings: TlsSettings) -> None:
-    """Also behind a balancer, which speaks first."""
+def test_close_notify_right_after_the_handshake_is_handled(settings: TlsSettings) -> None:
+    """This holds behind a load balancer, whose PROXY header comes first."""
     proxies = ("127.0.0.0/8",)
     with harness(transport=TLS, tls=settings, proxies=proxies) as server, server.call() as below:
         below.sendall(b"PROXY TCP4 127.0.0.9 127.0.0.1 40001 5061\r\n")
@@ -459,7 +459,7 @@ def test_a_last_word_right_behind_the_handshake_is_answered(settings: TlsSetting
         assert (data, server.loop.connections) == (ANSWER % (1, 1), {})
 
 
-def test_half_a_record_gives_a_message_no_more_time(settings: TlsSettings) -> None:
+def test_partial_record_does_not_extend_the_message_timeout(settings: TlsSettings) -> None:
     with harness(transport=TLS, tls=settings) as server, server.call() as below:
         phone = all_but_greeted(server, below)
         for piece in (phone.encrypted(REQUEST[:20]), phone.encrypted(REQUEST[20:30])[:9]):

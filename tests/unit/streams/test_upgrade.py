@@ -1,4 +1,4 @@
-"""A browser's way to SIP: HTTP, then WebSocket, with wsproto in the browser's place."""
+"""SIP over WebSocket, from the HTTP upgrade on, with wsproto as the browser."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ class Browser:
         self.server.turns()
 
 
-def test_a_request_and_its_answer() -> None:
+def test_request_and_response_over_websocket() -> None:
     with harness(transport=WS) as server:
         browser = Browser(server)
         assert isinstance(browser.first, AcceptConnection)
@@ -57,7 +57,7 @@ def test_a_request_and_its_answer() -> None:
         browser.socket.close()
 
 
-def test_we_ask_whether_it_is_there() -> None:
+def test_idle_websocket_is_pinged() -> None:
     with harness(transport=WS) as server:
         browser = Browser(server)
         server.loop.timers.fire_due(server.loop.now + 21)
@@ -69,12 +69,12 @@ def test_we_ask_whether_it_is_there() -> None:
     ("said", "heard"),
     [
         (b"\x89\x82\0\0\0\0hi", b"\x8a\x02hi"),  # a ping
-        (b"\x88\x85\0\0\0\0\x0f\xa1bye", b"\x88\x02\x0f\xa1"),  # its last word, and why
-        (b"\x82\x83\0\0\0\0\r\n\0", b"\x81\x02\r\n"),  # a keep-alive of bytes
-        (b"\x81\x05hello", b"\x88\x02\x03\xea"),  # a mistake: 1002
+        (b"\x88\x85\0\0\0\0\x0f\xa1bye", b"\x88\x02\x0f\xa1"),  # a Close frame with a reason
+        (b"\x82\x83\0\0\0\0\r\n\0", b"\x81\x02\r\n"),  # a keepalive in a binary frame
+        (b"\x81\x05hello", b"\x88\x02\x03\xea"),  # a protocol error: 1002
     ],
 )
-def test_what_a_browser_says_besides_is_answered(said: bytes, heard: bytes) -> None:
+def test_control_and_keepalive_frames_get_a_response(said: bytes, heard: bytes) -> None:
     with harness(transport=WS) as server:
         browser = Browser(server)
         browser.socket.sendall(said)
@@ -85,8 +85,8 @@ def test_what_a_browser_says_besides_is_answered(said: bytes, heard: bytes) -> N
         browser.socket.close()
 
 
-def test_who_does_not_end_a_frame_hears_that_we_go_away() -> None:
-    """Unless he has gone himself."""
+def test_incomplete_frame_times_out_with_going_away() -> None:
+    """No Close frame is sent if the client has already disconnected."""
     with harness(transport=WS) as server:
         slow, gone = Browser(server).socket, Browser(server).socket
         for each in (slow, gone):
@@ -104,7 +104,7 @@ def test_who_does_not_end_a_frame_hears_that_we_go_away() -> None:
 @pytest.mark.parametrize(
     ("settings", "status"), [({"protocol": "chat"}, 400), ({"origin": "https://evil.test"}, 403)]
 )
-def test_who_is_refused(settings: dict[str, str], status: int) -> None:
+def test_wrong_subprotocol_or_origin_is_rejected(settings: dict[str, str], status: int) -> None:
     with harness(transport=WS, origins=("https://phone.test",)) as server:
         browser = Browser(server, **settings)
         assert isinstance(browser.first, RejectConnection)
@@ -112,7 +112,7 @@ def test_who_is_refused(settings: dict[str, str], status: int) -> None:
         browser.socket.close()
 
 
-def test_each_of_the_allowed_origins_is_let_in() -> None:
+def test_each_allowed_origin_is_accepted() -> None:
     origins = ("https://phone.test", "https://desk.test")
     with harness(transport=WS, origins=origins) as server:
         for origin in origins:
@@ -128,7 +128,7 @@ HANDSHAKE = (
 )
 
 
-def test_protocols_on_several_lines_and_the_version_we_speak() -> None:
+def test_subprotocols_on_several_lines_and_version_negotiation() -> None:
     with harness(transport=WS) as server, server.call() as one, server.call() as old:
         one.sendall(HANDSHAKE + b"\r\n")
         old.sendall(HANDSHAKE.replace(b"Version: 13", b"Version: 8") + b"\r\n")
@@ -149,7 +149,9 @@ def test_protocols_on_several_lines_and_the_version_we_speak() -> None:
         (b"-Key", b"-Lock", b"426"),
     ],
 )
-def test_a_request_in_pieces_needs_an_origin_and_a_key(old: bytes, new: bytes, status: bytes):
+def test_fragmented_upgrade_request_needs_an_origin_and_a_key(
+    old: bytes, new: bytes, status: bytes
+):
     upgrade = WebSocketUpgrade(("https://Phone.test",))
     request = (HANDSHAKE + b"Origin: https://phone.test\r\n\r\n").replace(old, new)
     assert (upgrade.feed(request[:30]), upgrade.feed(request[30:])) == (None, status == b"101")
@@ -173,7 +175,7 @@ def test_a_request_in_pieces_needs_an_origin_and_a_key(old: bytes, new: bytes, s
         (b"", b"127.0.0.1"),
     ],
 )
-def test_a_web_server_says_who_the_browser_is(lines: bytes, source: bytes) -> None:
+def test_forwarded_address_is_used_only_from_trusted_proxies(lines: bytes, source: bytes) -> None:
     request = REQUEST % (1, 1)
     frame = b"\x81\xfe" + len(request).to_bytes(2, "big") + bytes(4) + request
     for proxies, believed in ((("127.0.0.0/8",), source), ((), b"127.0.0.1")):
@@ -185,7 +187,7 @@ def test_a_web_server_says_who_the_browser_is(lines: bytes, source: bytes) -> No
             assert named.port == browser.getsockname()[1]
 
 
-def test_a_browser_has_its_share_behind_a_web_server_too() -> None:
+def test_per_source_limit_applies_behind_a_reverse_proxy() -> None:
     lines = HANDSHAKE + b"X-Forwarded-For: 198.51.100.7\r\n\r\n"
     with harness(transport=WS, proxies=("127.0.0.0/8",), per_source=1) as server:
         answers = []
@@ -206,7 +208,7 @@ def test_a_browser_has_its_share_behind_a_web_server_too() -> None:
         (b"\x16\x03\x01\r\n\r\n", b"400 Bad Request"),
     ],
 )
-def test_what_is_no_websocket(data: bytes, answer: bytes) -> None:
+def test_non_websocket_request_gets_an_http_error(data: bytes, answer: bytes) -> None:
     with harness(transport=WS) as server, server.call() as phone:
         phone.sendall(data)
         server.turns()

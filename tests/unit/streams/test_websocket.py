@@ -1,4 +1,4 @@
-"""Our frames beside wsproto's, which knows RFC 6455 in full."""
+"""WebSocket framing, checked against wsproto, a full implementation of RFC 6455."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def split(data: bytes, chance: random.Random) -> list[bytes]:
 
 
 @pytest.mark.parametrize("size", SIZES)
-def test_what_a_client_sends(size):
+def test_fragmented_client_messages_are_reassembled(size):
     chance = random.Random(size)
     for _ in range(20):
         ours, theirs = FrameReader(), client()
@@ -53,20 +53,20 @@ def test_what_a_client_sends(size):
         assert found == [(PONG, b"in between")] * (len(pieces) - 1) + [(BINARY, payload)]
 
 
-def test_the_shortest_and_longest_pings_and_a_length_with_more_room_than_it_needs():
+def test_ping_size_extremes_and_non_minimal_length_encoding():
     pings = [(PING, bytes(size)) for size in (1, 125)]
     data = b"".join(client().send(Ping(payload)) for _, payload in pings)
     data += b"\x81\xff" + (258).to_bytes(8, "big") + b"\0\0\0\0" + b"x" * 258
     assert FrameReader().feed(data) == [*pings, (TEXT, b"x" * 258)]
 
 
-def test_only_text_travels_as_text():
+def test_only_valid_utf8_is_sent_as_text():
     kinds = [kind_of(each) for each in (b"", b"Bob", "Böb".encode(), b"B\xf6b")]
     assert kinds == [TEXT, TEXT, TEXT, BINARY]
 
 
 @pytest.mark.parametrize("size", [*SIZES, 65_536])
-def test_what_we_send(size):
+def test_wsproto_accepts_our_frames(size):
     theirs = client()
     theirs.receive_data(frame(TEXT, b"x" * size) + frame(PING, b"ping") + frame(CLOSE, b"\x03\xe8"))
     events = list(theirs.events())
@@ -80,28 +80,28 @@ def test_what_we_send(size):
     ("data", "fault"),
     [
         (b"\x82\x05hello", PROTOCOL_ERROR),  # unmasked
-        (b"\xc2\x80\0\0\0\0", PROTOCOL_ERROR),  # an extension nobody agreed upon
+        (b"\xc2\x80\0\0\0\0", PROTOCOL_ERROR),  # an extension that was not negotiated
         (b"\xa2\x80\0\0\0\0", PROTOCOL_ERROR),
         (b"\x92\x80\0\0\0\0", PROTOCOL_ERROR),
-        (b"\x80\x80\0\0\0\0", PROTOCOL_ERROR),  # a continuation of nothing
+        (b"\x80\x80\0\0\0\0", PROTOCOL_ERROR),  # a continuation without a start
         (b"\x02\x80\0\0\0\0\x82\x80\0\0\0\0", PROTOCOL_ERROR),  # a message within a message
-        (b"\x09\x80\0\0\0\0", PROTOCOL_ERROR),  # a ping in pieces
-        (b"\x89\xfe\0\x7e" + bytes(4 + 126), PROTOCOL_ERROR),  # a long one
+        (b"\x09\x80\0\0\0\0", PROTOCOL_ERROR),  # a fragmented ping
+        (b"\x89\xfe\0\x7e" + bytes(4 + 126), PROTOCOL_ERROR),  # an oversized ping
         (b"\x83\x80\0\0\0\0", PROTOCOL_ERROR),
         (b"\x8b\x80\0\0\0\0", PROTOCOL_ERROR),
-        (b"\x88\x81\0\0\0\0x", PROTOCOL_ERROR),  # half a reason to close
-        (b"\x89\xff" + bytes(5) + b"\1" + bytes(6), TOO_BIG),  # a ping that nobody gathers
+        (b"\x88\x81\0\0\0\0x", PROTOCOL_ERROR),  # a truncated close code
+        (b"\x89\xff" + bytes(5) + b"\1" + bytes(6), TOO_BIG),  # a ping too large to buffer
         *((b"\x82\xff" + bytes(n) + b"\1" + bytes(11 - n), TOO_BIG) for n in range(6)),
     ],
 )
-def test_what_no_client_may_send(data, fault):
+def test_invalid_client_frames_are_rejected(data, fault):
     for pieces in ([data], [data[i : i + 1] for i in range(len(data))]):
         reader = FrameReader()
         assert [each for piece in pieces for each in reader.feed(piece)] == []
         assert reader.fault == fault
 
 
-def test_a_message_in_pieces_has_the_same_bound():
+def test_fragmented_message_has_the_same_size_limit():
     reader = FrameReader()
     first = b"\x02\xfe\xff\xff\0\0\0\0" + bytes(DATAGRAM_BYTES)
     for _ in range(2):
@@ -114,8 +114,8 @@ def test_a_message_in_pieces_has_the_same_bound():
     assert reader.fault == TOO_BIG
 
 
-def test_a_message_of_endless_empty_pieces_ends():
-    """Each takes memory, though it has no length."""
+def test_endless_empty_fragments_are_rejected():
+    """Each fragment uses memory although its length is zero."""
     ours, theirs = FrameReader(), client()
     first = theirs.send(BytesMessage(b"", message_finished=False))
     ours.feed(first)

@@ -1,4 +1,4 @@
-"""An office without sockets: telephones that call each other, and lamps for their colleagues."""
+"""A simulated office without sockets: phones that call each other and have BLF keys."""
 
 from __future__ import annotations
 
@@ -29,18 +29,18 @@ VERSION = re.compile(rb' version="(\d+)"')
 
 
 class DeskPhone(Telephone):
-    """A telephone with lamps, which believes what its maker's do.
+    """A phone with BLF keys that is as strict as real desk phones.
 
-    It answers a NOTIFY, ignores one whose CSeq or version is lower than the last (Polycom), and is
-    lost where there is no `<dialog>` (Yealink, Aastra).
+    It responds to each NOTIFY. It fails the test on a CSeq or version lower than the last (Polycom
+    ignores those) and on a body without `<dialog>` (Yealink and Aastra cannot handle that).
     """
 
     def __init__(self, name: str, at: str) -> None:
         super().__init__(name, address(at))
         self.lamps: dict[str, str] = {}
         self.heard: dict[bytes, tuple[int, int]] = {}
-        self.subscriptions: dict[str, Message] = {}  # by user: the 200
-        self.status = 200  # what it says to a NOTIFY; 0: nothing
+        self.subscriptions: dict[str, Message] = {}  # the 200 to the SUBSCRIBE, by watched user
+        self.status = 200  # response status for a NOTIFY; 0 means no response
         self.notified: list[Message] = []
 
     def notify(self, message: Message) -> None:
@@ -56,7 +56,7 @@ class DeskPhone(Telephone):
         assert message.header(EVENT) == b"dialog"
         number, last = (message.cseq, int(version[1])), self.heard.get(message.call_id, (0, 0))
         assert number >= last, "this one would be ignored"
-        if number == last:  # repeated
+        if number == last:  # retransmission
             return
         self.heard[message.call_id] = number
         self.notified.append(message)
@@ -66,14 +66,14 @@ class DeskPhone(Telephone):
 
 
 def user_in(uri: bytes) -> str:
-    """Whom a URI names."""
+    """Return the user part of a URI."""
     return uri.decode().removeprefix("sip:").partition("@")[0]
 
 
 class Office:
-    """One node with the shipped policy, and the process `notifier` played by hand."""
+    """One node with the default policy, and a notifier process that the test steps manually."""
 
-    last: ClassVar[Office | None] = None  # the one that a test has made last
+    last: ClassVar[Office | None] = None  # the most recently created instance
 
     def __init__(
         self, folder: Path, *names: str, shows_callers: bool = False, **options: Any
@@ -95,7 +95,7 @@ class Office:
         self.start_notifier()
 
     def start_notifier(self) -> None:
-        """A process that knows nothing yet."""
+        """Start a new notifier with empty state."""
         worker = self.world.worker
         assert worker.dialogs is not None
         domains = worker.registrar.rules.domains
@@ -125,7 +125,7 @@ class Office:
         return self.works
 
     def send(self, phone: Telephone, data: bytes) -> list[Message]:
-        """A datagram of a telephone; what comes back to it."""
+        """Send a datagram from `phone` and return the messages that it receives as a result."""
         before = len(phone.received)
         self.hand_out(self.world.deliver(data, phone.at))
         return phone.received[before:]
@@ -141,7 +141,7 @@ class Office:
                             self.send(phone, phone.reply(phone.status, "NOTIFY"))
 
     def turn(self, seconds: float = 0.0) -> None:
-        """Time passes, and the notifier has its turns."""
+        """Advance time by `seconds` while running the notifier's loop."""
         step = 0.1 if seconds <= 2 else 0.5
         for _ in range(max(1, round(seconds / step))):
             self.hand_out(self.world.wait(min(step, seconds)))
@@ -160,7 +160,7 @@ class Office:
     def subscribe(
         self, watcher: str, user: str, expires: int = 1_800, event: str = "dialog", **options: str
     ) -> Message:
-        """Watch somebody, or go on with it; the answer."""
+        """Subscribe to `user`, or refresh the subscription, and return the response."""
         phone = self.phones[watcher]
         lines = f"Event: {event}|Expires: {expires}|{options.pop('headers', '')}"
         known = phone.subscriptions.get(user)

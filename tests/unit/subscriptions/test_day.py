@@ -1,4 +1,4 @@
-"""A day in an office: whatever people do, each lamp says what its telephone does."""
+"""Randomised office simulation: every BLF key always shows the state of its phone."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ NAMES = ("yealink", "snom", "polycom", "grandstream", "cisco")
 
 
 class Line(Telephone):
-    """One call of a telephone, which may have others."""
+    """One line of a phone, which sees only the messages of its own call."""
 
     def __init__(self, phone: DeskPhone, call: bytes = b"") -> None:
         super().__init__(phone.name, phone.at)
@@ -38,7 +38,7 @@ class Line(Telephone):
 
 
 class Talk:
-    """A call from the moment that it rings."""
+    """A call between two phones, which starts in the ringing state."""
 
     def __init__(self, office: Office, caller: str, callee: str) -> None:
         self.office, self.names = office, (caller, callee)
@@ -57,7 +57,7 @@ class Talk:
     def sides(self, chance: random.Random) -> list[Line]:
         return chance.sample([self.caller, self.callee], 2)
 
-    # -- what people do; True: the call is over --
+    # -- User actions; each returns True if the call is over --
 
     def answer(self, chance: random.Random) -> bool:
         self.say(self.callee, self.callee.reply(200, "INVITE"))
@@ -90,7 +90,7 @@ class Talk:
         return True
 
     def refer(self, chance: random.Random, to: str) -> str:
-        """One side transfers the other, who has to call from here on, and hangs up."""
+        """Send a REFER and a BYE from one party; return the name of the transferee."""
         one, other = self.sides(chance)
         self.say(one, one.in_dialog("REFER", headers=f"Refer-To: <sip:{to}@example.com>"))
         self.say(other, other.reply(202, "REFER"))
@@ -100,7 +100,7 @@ class Talk:
 
 
 def wanted(talks: list[Talk]) -> dict[str, str]:
-    """What the lamps have to show: what rings first, and whoever calls is busy."""
+    """Return the expected BLF states: ringing takes precedence, and a caller is busy."""
     lamps = dict.fromkeys(NAMES, "terminated")
     for talk in sorted(talks, key=lambda talk: talk.rings):
         caller, callee = talk.names
@@ -111,7 +111,7 @@ def wanted(talks: list[Talk]) -> dict[str, str]:
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_each_lamp_says_what_its_telephone_does(tmp_path, seed):
+def test_blf_always_matches_call_state(tmp_path, seed):
     chance, office, talks = random.Random(seed), Office(tmp_path, *NAMES), []
     for watcher in NAMES:
         for user in NAMES:
@@ -119,7 +119,8 @@ def test_each_lamp_says_what_its_telephone_does(tmp_path, seed):
     office.turn(1)
     for _ in range(40):
         is_late = office.phones["cisco"].status == 0
-        office.phones["cisco"].status = chance.choice([200, 200, 0])  # it leaves some unanswered
+        # it leaves some NOTIFYs without a response
+        office.phones["cisco"].status = chance.choice([200, 200, 0])
         free = [name for name in NAMES if sum(name in talk.names for talk in talks) < 2]
         if len(free) > 1 and (not talks or chance.random() < 0.4):
             talks.append(Talk(office, *chance.sample(free, 2)))
@@ -137,7 +138,7 @@ def test_each_lamp_says_what_its_telephone_does(tmp_path, seed):
                 talks.append(talk)
         office.turn(5 if is_late else 1.1)
         for name, phone in office.phones.items():
-            if phone.status == 0:  # it is told the rest once it has answered
+            if phone.status == 0:  # it gets the remaining updates once it responds
                 continue
             expected = wanted(talks)
             del expected[name]

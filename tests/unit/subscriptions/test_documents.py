@@ -1,4 +1,4 @@
-"""What telephones read of a call, whatever its sides are called, and in which message."""
+"""Tests for dialog-info documents and the NOTIFY that carries them."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ INFO = "{urn:ietf:params:xml:ns:dialog-info}"
 
 @pytest.mark.parametrize("calls", [True, False])
 @given(name=st.binary(max_size=30))
-def test_a_telephone_can_read_who_calls_whom(calls, name):
+def test_dialog_info_is_valid_xml_for_any_user_name(calls, name):
     call = DialogRecord(b"id\0from", from_uri=b"sip:1@x", to_uri=b"sip:2@x", caller=Leg(b"from"))
     part = Part(call, None if calls else Leg(b"to"))
     for shows_callers in (True, False):
@@ -32,7 +32,7 @@ def test_a_telephone_can_read_who_calls_whom(calls, name):
 
 
 @pytest.mark.parametrize(("uri", "shown"), [(b"sip:102@x", "102"), (b"sip:102@", "")])
-def test_a_side_is_shown_by_its_user_unless_its_uri_is_cut_off(uri, shown):
+def test_display_name_is_user_part_unless_uri_is_truncated(uri, shown):
     assert party(uri).startswith(f'<identity display="{shown}">{uri.decode()}</identity>')
 
 
@@ -44,7 +44,7 @@ def test_a_side_is_shown_by_its_user_unless_its_uri_is_cut_off(uri, shown):
         (b"presence", 0, b"pidf", b"terminated;reason=timeout"),
     ],
 )
-def test_a_notify_is_of_its_subscription(event, left, kind, state):
+def test_notify_headers_match_subscription(event, left, kind, state):
     watcher = Binding(b"sip:104@192.0.2.4", b"call", 1)
     watcher.instance, watcher.path = name_of(b"call", b"theirs"), b"<sip:192.0.2.9;lr>"
     watcher.socket = b"udp:192.0.2.1:5060"

@@ -1,4 +1,4 @@
-"""Telephones watch each other through what happens in an office."""
+"""Tests for BLF and presence notifications in typical office scenarios."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def office(tmp_path):
 
 
 def lamps(office):
-    """What each user's lamp shows, which is the same at all who watch him."""
+    """Return each user's BLF state, asserting that all watchers see the same."""
     found = {}
     for name in office.phones:
         seen = {phone.lamps[name] for phone in office.phones.values() if phone.name != name}
@@ -45,7 +45,7 @@ def lamps(office):
 
 
 def lit(office):
-    """The lamps that are not dark."""
+    """Return the BLF states of the users that are not idle."""
     return {name: state for name, state in lamps(office).items() if state != "terminated"}
 
 
@@ -70,7 +70,7 @@ def hang_up(office, one, other):
     office.turn(1)
 
 
-def test_a_call_from_ringing_to_its_end(office):
+def test_blf_follows_call_from_ringing_to_end(office):
     ring(office, "101", "102")
     assert lit(office) == {"101": "confirmed", "102": "early"}
     answer(office, "101", "102")
@@ -83,7 +83,7 @@ def test_a_call_from_ringing_to_its_end(office):
 
 
 @pytest.mark.parametrize("contact", ["", "sip:line1@192.0.2.77"])
-def test_two_telephones_of_one_user_and_one_answers(office, contact):
+def test_blf_shows_busy_when_one_of_two_phones_answers(office, contact):
     desk = office.phones["102"]
     mobile = type(desk)("102", "192.0.2.77:5060")
     office.phones["mobile"] = mobile
@@ -101,7 +101,7 @@ def test_two_telephones_of_one_user_and_one_answers(office, contact):
     assert caller.lamps["102"] == "confirmed"
 
 
-def test_colleagues_learn_nothing_of_the_other_side(office):
+def test_remote_party_is_not_disclosed_by_default(office):
     ring(office, "101", "102")
     for name, direction in (("102", "recipient"), ("101", "initiator")):
         body = next(
@@ -115,8 +115,8 @@ def test_colleagues_learn_nothing_of_the_other_side(office):
         assert f'<identity display="{name}">sip:{name}@example.com</identity>' in dialog
 
 
-def test_what_a_pickup_needs(tmp_path):
-    """Snom makes its Replaces of these, and some telephones show the caller only by them."""
+def test_dialog_info_has_identifiers_needed_for_pickup(tmp_path):
+    """Snom builds its Replaces from these fields, and some phones need them to show the caller."""
     office = Office(tmp_path, "101", "102", "103", shows_callers=True)
     office.subscribe("103", "102")
     ring(office, "101", "102")
@@ -131,7 +131,7 @@ def test_what_a_pickup_needs(tmp_path):
         assert part in body
 
 
-def test_no_lamp_shows_a_caller_whom_the_policy_has_hidden(tmp_path):
+def test_blf_does_not_reveal_caller_anonymised_by_policy(tmp_path):
     async def policy(request) -> None:
         if request.method == "INVITE":
             request.change_from(uri=b"sip:anonymous@anonymous.invalid")
@@ -148,8 +148,8 @@ def test_no_lamp_shows_a_caller_whom_the_policy_has_hidden(tmp_path):
     assert b"sip:101" not in body
 
 
-def test_calls_that_are_read_anew_are_known_and_only_watched_ones_are_asked_about(tmp_path):
-    """The notifier begins anew when it has missed changes."""
+def test_reloaded_calls_are_tracked_and_only_watched_ones_are_pinged(tmp_path):
+    """The notifier reloads all calls when it has missed changes."""
     office = Office(tmp_path, "101", "102", "103", "104")
     office.subscribe("103", "102")
     for both in (("101", "102"), ("103", "104")):
@@ -166,7 +166,7 @@ def test_calls_that_are_read_anew_are_known_and_only_watched_ones_are_asked_abou
     assert last == ["OPTIONS", "ACK"]
 
 
-def test_a_watcher_behind_another_proxy_is_told_by_way_of_it(office):
+def test_notify_follows_route_set_of_subscription(office):
     proxy = office.phones["101"]
     route = "<sip:192.0.2.1;lr>, <sip:192.0.2.9;lr>"
     del office.phones["103"].subscriptions["102"]
@@ -177,14 +177,14 @@ def test_a_watcher_behind_another_proxy_is_told_by_way_of_it(office):
     assert (told.call_id, told.request_uri) == (b"far", b"sip:103@192.0.2.3:5060")
     assert told.named(b"Route") == [route.encode()]
     assert (told.from_uri, told.to_uri) == (b"sip:102@example.com", b"sip:103@example.com")
-    office.subscribe("103", "102", 600)  # a route set stays as it is (RFC 3261 §12.2)
+    office.subscribe("103", "102", 600)  # a refresh does not change the route set (RFC 3261 §12.2)
     office.turn(1)
     told = proxy.last("NOTIFY")
     assert told.named(b"Subscription-State") == [b"active;expires=600"]
     assert told.named(b"Route") == [route.encode()]
 
 
-def test_a_watcher_that_leaves_out_its_contact_is_where_it_was(office):
+def test_refresh_without_contact_keeps_remote_target(office):
     watcher = office.phones["103"]
     watcher.contact = "sip:103@10.0.0.3"
     for expires, contact in ((900, watcher.contact), (600, "")):
@@ -195,7 +195,7 @@ def test_a_watcher_that_leaves_out_its_contact_is_where_it_was(office):
         assert told.request_uri == b"sip:103@10.0.0.3"
 
 
-def test_quick_changes_are_told_once_a_second_and_the_last_one_always(office):
+def test_notifies_are_limited_to_one_per_second_and_last_state_is_sent(office):
     watcher = office.phones["103"]
     before = len(watcher.notified)
     for _ in range(3):
@@ -210,7 +210,7 @@ def test_quick_changes_are_told_once_a_second_and_the_last_one_always(office):
     assert caller.lamps["102"] == "terminated"
 
 
-def test_the_pause_counts_from_what_was_told_last(office):
+def test_rate_limit_interval_starts_at_last_notify(office):
     office.turn(1)
     ring(office, "101", "102", seconds=0.8)
     callee = office.phones["102"]
@@ -219,8 +219,8 @@ def test_the_pause_counts_from_what_was_told_last(office):
     assert lit(office) == {}
 
 
-def test_a_turn_asks_about_so_many_calls_and_looks_at_so_many_users(office):
-    """The process has its heartbeat and its commands to see to."""
+def test_notifier_iteration_limits_pings_and_users(office):
+    """The process must also serve its heartbeat and control commands."""
     worker, asked = office.world.worker, []
     ways = (bool, bool, lambda key: not asked.append(key), lambda wall: alone(1, wall))
     notifier = Notifier(worker.dialogs.subscriptions, office.notifier.calls, *ways)
@@ -236,7 +236,7 @@ def test_a_turn_asks_about_so_many_calls_and_looks_at_so_many_users(office):
         assert (len(asked), bool(notifier._lamps)) == (count, is_looked_at)
 
 
-def test_a_damaged_call_or_one_without_names_is_nobodys(office):
+def test_corrupt_or_nameless_call_belongs_to_no_user(office):
     ring(office, "101", "102")
     table, calls = office.world.dialog_table, office.notifier.calls
     ((key, payload),) = table.scan(0, 9)[0]
@@ -247,7 +247,7 @@ def test_a_damaged_call_or_one_without_names_is_nobodys(office):
     assert not any(b"@" in party for party in calls.read(key, encode(DialogRecord(key))))
 
 
-def test_each_of_three_who_are_rung_has_it_at_his_lamp(tmp_path):
+def test_group_call_shows_ringing_on_blf_of_each_member(tmp_path):
     office = Office(tmp_path, "101", "102", "103", "104")
     caller, *rung = office.phones.values()
     for phone in rung:
@@ -261,7 +261,7 @@ def test_each_of_three_who_are_rung_has_it_at_his_lamp(tmp_path):
     assert caller.lamps == dict.fromkeys(("102", "103", "104"), "early")
 
 
-def test_a_refresh_is_answered_by_the_whole_state(office):
+def test_refresh_triggers_full_state_notify(office):
     ring(office, "101", "102")
     watcher = office.phones["103"]
     before = len(watcher.notified)
@@ -276,9 +276,9 @@ def test_a_refresh_is_answered_by_the_whole_state(office):
 
 
 @pytest.mark.parametrize("by", ["watcher", "time", "another node"])
-def test_an_end_is_told_once(office, by):
+def test_final_notify_is_sent_once(office, by):
     watcher = office.phones["103"]
-    if by == "another node":  # whose subscriptions are kept for a while
+    if by == "another node":  # that node's subscriptions are kept for a while
         office.notifier._horizon = lambda wall: ExpiryHorizon(2, wall, 60, 0)
     if by == "watcher":
         assert office.subscribe("103", "102", expires=0).status == 200
@@ -298,8 +298,8 @@ def test_an_end_is_told_once(office, by):
 @pytest.mark.parametrize(
     ("status", "goes_on"), [(0, False), (481, False), (500, True), (503, True)]
 )
-def test_who_is_silent_or_knows_of_nothing_is_told_no_more(office, status, goes_on):
-    """Some telephones have a bad moment; others are gone."""
+def test_notify_timeout_or_481_ends_subscription(office, status, goes_on):
+    """A 5xx is treated as temporary, so the subscription continues."""
     watcher = office.phones["103"]
     watcher.status = status
     ring(office, "101", "102")
@@ -316,8 +316,8 @@ def test_who_is_silent_or_knows_of_nothing_is_told_no_more(office, status, goes_
     assert told.count(silent) == (status == 0)
 
 
-def test_whoever_does_not_answer_at_first_is_left_alone(office):
-    """Somebody else's address may stand in the Contact."""
+def test_subscription_ends_early_if_first_notify_gets_no_response(office):
+    """The Contact may have been forged to point at a victim."""
     victim = DeskPhone("victim", "192.0.2.99:5060")
     victim.status = 0
     office.phones["victim"] = victim
@@ -332,7 +332,7 @@ def test_whoever_does_not_answer_at_first_is_left_alone(office):
 
 
 @pytest.mark.parametrize("status", [200, 500])
-def test_a_notification_waits_for_the_answer_to_the_last_one(office, status):
+def test_notify_waits_for_response_to_previous_one(office, status):
     watcher = office.phones["103"]
     office.turn(3)
     watcher.status = 0
@@ -341,14 +341,14 @@ def test_a_notification_waits_for_the_answer_to_the_last_one(office, status):
     hang_up(office, "101", "102")
     told = {(each.from_uri, each.cseq) for each in watcher.received if each.method == "NOTIFY"}
     assert len(told) == 4, "two when it subscribed, and the first news of each"
-    office.turn(9)  # it is known for longer than one that has never answered
+    office.turn(9)  # a watcher that has responded before gets a longer timeout
     watcher.status = status
     office.turn(5)
     assert {each.cseq for each in watcher.notified[-2:]} == {watcher.notified[-1].cseq}
     assert watcher.lamps == {"101": "terminated", "102": "terminated"}
 
 
-def test_nobody_speaks_within_a_subscription_without_its_tags(office):
+def test_in_dialog_subscribe_with_wrong_tag_gets_481(office):
     eve = office.phones["101"]
     known = office.phones["103"].subscriptions["102"]
     forged = {
@@ -366,14 +366,14 @@ def test_nobody_speaks_within_a_subscription_without_its_tags(office):
     assert office.phones["103"].lamps["102"] == "terminated"
 
 
-def test_a_repeated_subscribe_gets_the_same_answer(office):
+def test_retransmitted_subscribe_gets_same_response(office):
     phone = office.phones["101"]
     first = office.subscribe("101", "102", expires=0)
     again = office.send(phone, phone.history[-1])[-1]
     assert again.data == first.data
 
 
-def test_a_restarted_telephone_counts_once(tmp_path):
+def test_restarted_phone_replaces_its_old_subscription(tmp_path):
     office = Office(tmp_path, "101", "102")
     for call_id, port in (("another", 5070), ("w0", 5060), ("w1", 5060), ("w2", 5060)):
         at = f"sip:101@192.0.2.1:{port}"
@@ -387,8 +387,8 @@ def test_a_restarted_telephone_counts_once(tmp_path):
     assert [each.call_id for each in watchers if not each.silent] == [b"another", b"w2"]
 
 
-def test_one_telephone_wants_to_know_several_things(tmp_path):
-    """By one Contact: what is asked for another line, or of another kind, ends nothing."""
+def test_one_phone_may_hold_several_subscriptions_to_one_user(tmp_path):
+    """With the same Contact, another line or event package does not replace a subscription."""
     office = Office(tmp_path, "101", "102")
     wishes = [("dialog", "101"), ("presence", "101"), ("dialog", "103")]
     for number, (event, line) in enumerate(wishes):
@@ -400,9 +400,9 @@ def test_one_telephone_wants_to_know_several_things(tmp_path):
     assert told == {b"w0", b"w1", b"w2"}
 
 
-@pytest.mark.compiled  # to reach a bound takes plain Python long
-def test_too_many_watch_one_user(tmp_path):
-    """An office of 1,000 is no more than one record can hold."""
+@pytest.mark.compiled  # reaching the limit is slow in plain Python
+def test_watchers_per_user_are_limited(tmp_path):
+    """The 1,000 allowed watchers must all fit and be notified."""
     office = Office(tmp_path, "101", "102")
     for number in range(WATCHERS):
         watcher = {"call_id": f"w{number}", "contact": f"sip:w{number}@192.0.2.1"}
@@ -420,7 +420,7 @@ def test_too_many_watch_one_user(tmp_path):
 
 @pytest.fixture
 def known(tmp_path):
-    """An office whose database knows 101 to 103, and that reception is 102."""
+    """Return an office whose database has users 101 to 103, and the alias reception for 102."""
     office = Office(tmp_path, "101", "102", domains=(b"example.com", b"example.net"))
     users = Users(dict.fromkeys(("101", "102", "103"), "secret"))
     users.aliases["sip:reception@example.com"] = "sip:102@example.com"
@@ -437,15 +437,15 @@ def subscribe_with_password(office, user, watcher="101"):
     return office.subscribe(watcher, user, headers=line).status
 
 
-def test_nobody_watches_who_does_not_exist_or_is_of_another_domain(known):
+def test_unknown_user_or_other_domain_cannot_be_watched(known):
     users = "102", "103", "104", "partner", "guest"
-    guest = DeskPhone("guest", "192.0.2.9:5060")  # who is registered exists
+    guest = DeskPhone("guest", "192.0.2.9:5060")  # a registered user counts as existing
     known.world.worker.registrar.save(parse(guest.register()), guest.at, b"", 1_700_000_000_000)
     found = [subscribe_with_password(known, user) for user in users]
     assert found == [200, 200, 404, 403, 200]
 
 
-def test_a_lamp_for_an_alias_is_that_of_the_user(known):
+def test_blf_for_alias_follows_its_user(known):
     assert subscribe_with_password(known, "reception") == 200
     known.world.worker.features[Authentication] = None
     ring(known, "101", "102")
@@ -454,8 +454,8 @@ def test_a_lamp_for_an_alias_is_that_of_the_user(known):
     assert known.subscribe("101", "reception").status == 200, "a refresh finds it as well"
 
 
-def test_who_withholds_his_number_is_busy_as_well(known):
-    """By another contact than he has registered."""
+def test_anonymous_caller_is_shown_as_busy(known):
+    """The call uses a Contact other than the registered one."""
     assert subscribe_with_password(known, "101", watcher="102") == 200
     caller, uri = known.phones["101"], "sip:103@example.com"
     nobody = {"from": "<sip:anonymous@anonymous.invalid>;tag=1", "contact": "sip:x7@192.0.2.1"}
@@ -470,8 +470,8 @@ def test_who_withholds_his_number_is_busy_as_well(known):
     assert known.phones["102"].lamps == {"101": "confirmed"}
 
 
-def test_presence(tmp_path):
-    """There, away, on the phone."""
+def test_presence_states(tmp_path):
+    """Covers the states open, closed and on the phone."""
     office = Office(tmp_path, "101", "102")
     watcher, callee = office.phones.values()
     office.subscribe("101", "102", event="presence;id=1", to="<sip:102@example.com:5060>")
@@ -494,8 +494,8 @@ def test_presence(tmp_path):
     assert watcher.lamps == {"102": "open"}
 
 
-def test_who_begins_anew_tells_the_truth_within_a_minute(office):
-    """The process was killed, and a call has ended meanwhile."""
+def test_restarted_notifier_corrects_blf_within_a_minute(office):
+    """The notifier was killed, and a call ended while it was down."""
     ring(office, "101", "102")
     callee = office.phones["102"]
     office.send(callee, callee.reply(486, "INVITE"))
@@ -507,7 +507,7 @@ def test_who_begins_anew_tells_the_truth_within_a_minute(office):
     assert len(office.phones["103"].notified) == told
 
 
-def test_who_has_missed_changes_looks_at_once_at_those_whom_he_knows(office):
+def test_notifier_that_missed_changes_rechecks_known_users_immediately(office):
     office.world.wait(70)
     ring(office, "101", "102", 0)
     office.turn(1)
@@ -519,7 +519,7 @@ def test_who_has_missed_changes_looks_at_once_at_those_whom_he_knows(office):
     assert lit(office) == {}
 
 
-def test_one_watcher_who_was_told_lately_is_reason_to_tell_again(office):
+def test_one_recently_notified_watcher_triggers_resend(office):
     office.world.wait(70)
     office.subscribe("103", "102"), office.turn(1.5)
     told = len(office.phones["103"].notified)
@@ -528,7 +528,7 @@ def test_one_watcher_who_was_told_lately_is_reason_to_tell_again(office):
     assert len(office.phones["103"].notified) == told + 1
 
 
-def test_a_node_whose_clock_is_behind_begins_with_the_first_number(tmp_path):
+def test_node_with_slow_clock_starts_at_cseq_1(tmp_path):
     office = Office(tmp_path, "101", "102")
     office.subscribe("101", "102")
     office.notifier.subscribed(b"102@example.com", office.world.now)
@@ -536,14 +536,14 @@ def test_a_node_whose_clock_is_behind_begins_with_the_first_number(tmp_path):
     assert [one.message.cseq for one in office.world.collect()] == [1]
 
 
-def test_presence_is_told_beside_lamps(office):
+def test_presence_subscription_coexists_with_blf(office):
     del office.phones["103"].subscriptions["102"]
     office.subscribe("103", "102", event="presence", call_id="another")
     office.turn(1)
     assert office.phones["103"].lamps["102"] == "open"
 
 
-def test_a_call_concerns_both_users_and_both_telephones_also_when_it_is_gone(office):
+def test_removed_call_still_updates_both_users_and_both_phones(office):
     ring(office, "101", "102")
     ((key, _),) = office.world.dialog_table.scan(0, 9)[0]
     phones = {b"101@192.0.2.1 192.0.2.1", b"102@192.0.2.2 192.0.2.2"}
@@ -554,16 +554,16 @@ def test_a_call_concerns_both_users_and_both_telephones_also_when_it_is_gone(off
     }
 
 
-def test_of_two_calls_that_ring_the_older_one_is_shown(tmp_path):
+def test_older_of_two_ringing_calls_is_shown(tmp_path):
     office = Office(tmp_path, "101", "102", "103", shows_callers=True)
     office.subscribe("101", "102")
     ring(office, "103", "102"), ring(office, "101", "102")
     assert b'<remote><identity display="103">' in office.phones["101"].notified[-1].body
 
 
-def test_who_subscribes_while_nobody_notifies_is_told_at_once(office):
-    """The process was killed, and the next one begins some seconds later."""
-    office.world.wait(70)  # the others have watched for a while
+def test_subscription_made_while_notifier_is_down_is_notified_on_restart(office):
+    """The notifier was killed, and its replacement starts a few seconds later."""
+    office.world.wait(70)  # the other subscriptions are no longer recent
     del office.phones["103"].subscriptions["102"]
     office.subscribe("103", "102", call_id="meanwhile")
     office.world.wait(5)
@@ -573,10 +573,10 @@ def test_who_subscribes_while_nobody_notifies_is_told_at_once(office):
     assert office.phones["103"].last("NOTIFY").call_id == b"meanwhile"
 
 
-def test_where_too_many_watch_those_who_do_go_on_and_who_ends_makes_room(office, monkeypatch):
+def test_at_watcher_limit_refresh_succeeds_and_unsubscribe_frees_slot(office, monkeypatch):
     monkeypatch.setattr(subscriptions, "WATCHERS", 2)
     assert office.subscribe("103", "102").status == 200
-    office.notifier._horizon = lambda wall: ExpiryHorizon(2, wall, 60, 0)  # the record stays
+    office.notifier._horizon = lambda wall: ExpiryHorizon(2, wall, 60, 0)  # the record is kept
     assert office.subscribe("103", "102", expires=0).status == 200
     office.turn(1)
     found = []
@@ -587,8 +587,8 @@ def test_where_too_many_watch_those_who_do_go_on_and_who_ends_makes_room(office,
     assert found == [200, 503]
 
 
-def test_subscriptions_that_an_older_version_took(office):
-    """It noted no account."""
+def test_subscriptions_stored_by_older_release_still_work(office):
+    """The older release stored no account."""
     subscriptions = office.world.worker.dialogs.subscriptions
     for user in (b"101@example.com", b"102@example.com"):
         for watcher in subscriptions.of(user):
@@ -600,7 +600,7 @@ def test_subscriptions_that_an_older_version_took(office):
     assert office.notifier.greedy() == []
 
 
-def test_a_subscription_says_which_node_tells_its_watcher(office):
+def test_subscription_records_the_notifying_node(office):
     subscriptions = office.world.worker.dialogs.subscriptions
     subscriptions.node, subscriptions.tag = 7, b"vip"
     office.subscribe("101", "103")
@@ -609,10 +609,10 @@ def test_a_subscription_says_which_node_tells_its_watcher(office):
 
 
 @pytest.mark.parametrize("later", [0, 55])
-def test_a_worker_that_dies_with_a_notification(office, later):
-    """Which it may have had to repeat, after one that was repeated itself."""
+def test_notify_lost_in_worker_crash_is_resent(office, later):
+    """The crash may come late, while the worker is still retransmitting or has it queued."""
     office.works = False
-    office.notifier._send = lambda notice: True  # it was given to a worker, and is gone
+    office.notifier._send = lambda notice: True  # the NOTIFY is handed to a worker and lost
     ring(office, "101", "102")
     office.turn(later)
     assert lit(office) == {}
@@ -622,16 +622,16 @@ def test_a_worker_that_dies_with_a_notification(office, later):
     assert lit(office) == {"101": "confirmed", "102": "early"}
 
 
-def test_a_lamp_that_ends_as_another_one_begins_is_told_so(office):
+def test_expired_subscription_gets_final_notify_as_another_starts(office):
     office.subscribe("103", "102", expires=1)
-    office.hand_out(office.world.wait(2))  # before the notifier has its turn
+    office.hand_out(office.world.wait(2))  # before the notifier's next iteration
     office.subscribe("101", "102")
     office.turn(1)
     assert office.phones["103"].lamps["102"] == "off"
 
 
-def test_whose_lamps_are_too_many(office, monkeypatch):
-    """Those that have ended do not count, nor those of nobody we know."""
+def test_accounts_at_subscription_limit_are_listed(office, monkeypatch):
+    """Ended subscriptions and those without an account do not count."""
     monkeypatch.setattr(bounds, "WATCHED", 2)
     assert sorted(office.notifier.greedy()) == [b"%d@example.com" % n for n in (101, 102, 103)]
     subscriptions = office.world.worker.dialogs.subscriptions
@@ -645,7 +645,7 @@ def test_whose_lamps_are_too_many(office, monkeypatch):
     assert office.notifier.greedy() == []
 
 
-def test_a_full_inbox_loses_nothing(office):
+def test_full_worker_inbox_loses_no_notify(office):
     office.works = False
     ring(office, "101", "102")
     office.works = True
@@ -659,7 +659,7 @@ def test_a_full_inbox_loses_nothing(office):
     assert office.phones["103"].lamps["102"] == "off"
 
 
-def test_the_node_that_takes_over_tells_what_the_other_had_to(office):
+def test_node_sends_pending_notifies_after_failover(office):
     office.acts = False
     ring(office, "101", "102")
     assert lit(office) == {}
@@ -669,7 +669,7 @@ def test_the_node_that_takes_over_tells_what_the_other_had_to(office):
     assert lit(office) == {"101": "confirmed", "102": "early"}
     office.turn(70)
     told = {name: len(phone.notified) for name, phone in office.phones.items()}
-    # what was told long ago has arrived; else all are told, each once and in his turn
+    # Old NOTIFYs count as delivered. A full resend notifies each watcher once, spread over time.
     for everything, seconds, news in ((False, 61, 0), (True, 1, 0), (True, 61, 2)):
         office.notifier.doubt(office.world.now, everything)
         office.turn(seconds)
@@ -683,8 +683,8 @@ def test_the_node_that_takes_over_tells_what_the_other_had_to(office):
 
 
 @pytest.mark.parametrize("acts", [True, False])
-def test_nothing_is_kept_of_who_is_watched_no_more(tmp_path, acts):
-    """Nor does anybody look at him again, also where another node tells the watchers."""
+def test_no_state_remains_for_unwatched_user(tmp_path, acts):
+    """No recheck stays scheduled either, even if another node notifies the watchers."""
     office = Office(tmp_path, "101", "102")
     office.acts = acts
     office.subscribe("101", "102", expires=1)
@@ -695,8 +695,8 @@ def test_nothing_is_kept_of_who_is_watched_no_more(tmp_path, acts):
 
 
 @pytest.mark.parametrize(("caller_says", "left"), [(481, {}), (200, {"101", "102"})])
-def test_a_call_whose_end_died_with_its_node(office, caller_says, left):
-    """The phones have hung up; a gateway alone that knows of no call may be wrong."""
+def test_call_whose_bye_was_lost_with_its_node_is_cleared_by_ping(office, caller_says, left):
+    """Both parties must reply 481, because a 481 from a gateway alone may be wrong."""
     ring(office, "101", "102")
     answer(office, "101", "102")
     ring(office, "103", "101")
@@ -723,7 +723,7 @@ def test_a_call_whose_end_died_with_its_node(office, caller_says, left):
 
 
 async def with_a_code(request):
-    """*8103 takes what rings at 103."""
+    """A policy in which dialling *8103 picks up the call ringing at 103."""
     if request.method == "REGISTER":
         request.save()
     elif request.in_dialog or request.method != "INVITE":
@@ -735,7 +735,7 @@ async def with_a_code(request):
         request.reply(404)
 
 
-def test_a_call_is_picked_up(tmp_path):
+def test_call_pickup_with_feature_code(tmp_path):
     office = Office(tmp_path, "101", "102", "103", policy=with_a_code)
     caller, taker = office.phones["101"], office.phones["103"]
     code = taker.request("INVITE", "sip:*8102@example.com")
@@ -751,7 +751,7 @@ def test_a_call_is_picked_up(tmp_path):
 
 
 async def by_group(request):
-    """200 rings 103; 102 is on its way to the voicemail."""
+    """A policy in which 200 rings 103, and other calls go to 102's voicemail."""
     if request.method == "SUBSCRIBE" and await request.watch():
         return
     if request.method == "REGISTER":
@@ -764,7 +764,7 @@ async def by_group(request):
         request.relay([target_for(b"sip:102@192.0.2.3")])
 
 
-def test_lamps_of_those_who_are_rung(tmp_path):
+def test_blf_follows_the_phone_that_actually_rings(tmp_path):
     office = Office(tmp_path, "101", "102", "103", policy=by_group)
     for user in ("102", "103"):
         office.subscribe("101", user)
@@ -780,8 +780,8 @@ def test_lamps_of_those_who_are_rung(tmp_path):
     assert caller.lamps == {"102": "terminated", "103": "terminated"}
 
 
-def test_who_takes_over_a_desk_has_its_calls_at_his_lamp(tmp_path):
-    """His predecessor signs off later."""
+def test_blf_follows_new_user_of_a_hot_desk(tmp_path):
+    """The previous user unregisters only afterwards."""
     office = Office(tmp_path, "101", policy=by_group)
     caller, desk = office.phones["101"], DeskPhone("103", "192.0.2.3:5060")
     office.phones["103"] = desk
@@ -797,13 +797,13 @@ def test_who_takes_over_a_desk_has_its_calls_at_his_lamp(tmp_path):
     office.turn(1)
     assert caller.lamps == {"102": "terminated", "103": "early"}
     answer(office, "101", "103")
-    office.notifier.question()  # a node has died, and perhaps with it the end of this call
+    office.notifier.question()  # a node has failed, and this call's BYE may have been lost
     office.turn(0.1)
     assert desk.last("OPTIONS").to_tag
 
 
 async def one_after_the_other(request):
-    """200 rings 102 and 103 at once; 300 rings 102 for a while, then 103; 400 102 twice."""
+    """A policy in which 200 rings 102 and 103, 300 rings 102 then 103, and 400 rings 102 twice."""
     if request.method == "SUBSCRIBE" and await request.watch():
         return
     if request.method == "REGISTER":
@@ -819,7 +819,7 @@ async def one_after_the_other(request):
 
 @pytest.fixture
 def group(tmp_path):
-    """101 calls, and watches those whom he calls."""
+    """Return an office in which 101 watches the users that it calls."""
     office = Office(tmp_path, "101", "102", "103", policy=one_after_the_other)
     for user in ("102", "103"):
         office.subscribe("101", user)
@@ -833,7 +833,7 @@ def rings(office, *names):
     office.turn(1)
 
 
-def test_who_declines_is_dark_while_others_ring(group):
+def test_declining_user_is_idle_while_others_ring(group):
     caller, declines, other = group.phones.values()
     group.send(caller, caller.request("INVITE", "sip:200@example.com"))
     rings(group, "102", "103")
@@ -847,7 +847,7 @@ def test_who_declines_is_dark_while_others_ring(group):
 
 
 @pytest.mark.parametrize("how", ["declines", "is given up", "is silent to the CANCEL"])
-def test_who_was_rung_first_is_dark_while_the_next_one_rings(group, how):
+def test_first_user_of_serial_fork_is_idle_while_next_rings(group, how):
     caller, first, _ = group.phones.values()
     group.send(caller, caller.request("INVITE", "sip:300@example.com"))
     rings(group, "102")
@@ -865,8 +865,8 @@ def test_who_was_rung_first_is_dark_while_the_next_one_rings(group, how):
     assert caller.lamps == {"102": "terminated", "103": "early"}
 
 
-def test_who_has_declined_may_be_called_again(group):
-    """SIPp answers with the same tag then."""
+def test_user_that_declined_can_ring_again(group):
+    """SIPp responds with the same tag the second time."""
     caller, phone, _ = group.phones.values()
     group.send(caller, caller.request("INVITE", "sip:400@example.com"))
     for _ in range(2):
@@ -878,14 +878,14 @@ def test_who_has_declined_may_be_called_again(group):
 
 
 def register_from_inside(office, phone):
-    """A router has given it the address that so many have."""
+    """Register `phone` from behind NAT, with a common private address."""
     phone.contact = "sip:101@192.168.1.10:5060"
     via = f"SIP/2.0/UDP 192.168.1.10:5060;branch=z9hG4bK{phone.fresh()};rport"
     assert office.send(phone, phone.register(via=via))[-1].status == 200
 
 
-def test_two_customers_have_the_same_numbers_and_private_addresses(tmp_path):
-    """Each is reached by the router of its own office."""
+def test_tenants_with_same_numbers_and_private_addresses_stay_separate(tmp_path):
+    """Each phone is reached through its own office's NAT router."""
     office = Office(tmp_path, "100", domains=(b"example.net", b"example.com"))
     boss = office.phones["100"]
     here = DeskPhone("101", "203.0.113.1:5060")
@@ -910,8 +910,8 @@ def test_two_customers_have_the_same_numbers_and_private_addresses(tmp_path):
     assert boss.lamps == {"101": "early"}
 
 
-def test_who_declines_at_home_leaves_his_colleagues_home_ringing(group):
-    """Home routers all give the same private addresses."""
+def test_decline_does_not_affect_other_phone_with_same_private_address(group):
+    """Home routers all assign the same private addresses."""
     caller, declines, other = group.phones.values()
     for phone in (declines, other):
         group.send(phone, phone.register(expires="0"))
@@ -924,7 +924,7 @@ def test_who_declines_at_home_leaves_his_colleagues_home_ringing(group):
 
 
 async def diverting(request):
-    """Who is off has a voicemail, and 200 is a group of one."""
+    """A policy that sends unregistered users to voicemail; 200 is a group with one member."""
     if request.method == "SUBSCRIBE" and await request.watch():
         return
     if request.method == "REGISTER":
@@ -935,7 +935,7 @@ async def diverting(request):
     request.relay(request.lookup() or group or [target_for(b"sip:mailbox@192.0.2.3:5070")])
 
 
-def test_the_voicemail_listens_for_somebody_who_is_off(tmp_path):
+def test_call_answered_by_voicemail_leaves_blf_idle(tmp_path):
     office = Office(tmp_path, "101", "103", policy=diverting)
     caller, desk = office.phones.values()
     office.phones["mailbox"] = mailbox = DeskPhone("mailbox", "192.0.2.3:5070")

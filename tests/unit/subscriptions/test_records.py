@@ -1,4 +1,4 @@
-"""In which of a user's records a watcher stands."""
+"""Tests for how a user's watchers are distributed over table records."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def watcher_named(call_id: bytes, contact: bytes = b"sip:104@192.0.2.4") -> Bind
     return watcher
 
 
-def test_watchers_with_long_addresses_take_more_records(tmp_path):
+def test_watchers_with_long_contacts_use_more_records(tmp_path):
     table = LocationTable.create(str(tmp_path / "watchers"), 1_000)
     subscriptions = Subscriptions(table, HybridClock())
     for number in range(WATCHERS_TOGETHER):
@@ -36,7 +36,7 @@ def test_watchers_with_long_addresses_take_more_records(tmp_path):
     assert max(len(table.read(key) or b"") for key in keys_of(AOR)) <= RECORD_BYTES
 
 
-def test_two_subscriptions_of_one_call_id_are_two(tmp_path):
+def test_subscriptions_with_same_call_id_but_other_tag_are_distinct(tmp_path):
     subscriptions = Subscriptions(LocationTable.create(str(tmp_path / "w"), 100), HybridClock())
     one, other = watcher_named(b"1"), watcher_named(b"1")
     other.instance = name_of(b"1", b"another tag")
@@ -44,11 +44,11 @@ def test_two_subscriptions_of_one_call_id_are_two(tmp_path):
     assert {each.instance for each in subscriptions.of(AOR)} == {one.instance, other.instance}
 
 
-def test_a_record_that_nobody_can_read_has_no_watchers():
+def test_corrupt_record_has_no_watchers():
     assert watchers_in(encode([watcher_named(b"1")])[:-9]) == []
 
 
-def test_what_is_said_last_is_newest_though_our_clock_is_behind(tmp_path):
+def test_later_write_has_higher_version_despite_slow_clock(tmp_path):
     table = LocationTable.create(str(tmp_path / "watchers"), 100)
     versions = []
     for lead_ms in (60_000, 0):  # each node has a clock of its own
@@ -58,18 +58,18 @@ def test_what_is_said_last_is_newest_though_our_clock_is_behind(tmp_path):
     assert versions[0] < versions[1]
 
 
-def test_a_watcher_is_found_by_his_whole_name_or_contact(tmp_path):
+def test_watcher_lookup_needs_exact_name_or_contact(tmp_path):
     subscriptions = Subscriptions(LocationTable.create(str(tmp_path / "w"), 100), HybridClock())
     assert subscriptions.put(AOR, watcher_named(b"21", b"sip:104@192.0.2.44"), NOW * 1_000)
     assert subscriptions.find(AOR, name_of(b"1", b"t")) is None
     assert subscriptions.of_phone(AOR, b"sip:104@192.0.2.4") == []
 
 
-def test_an_event_package_is_the_same_however_it_is_written():
+def test_event_package_name_is_normalised():
     assert event_in(b"Presence ;id=1") == b"presence"
 
 
-def test_two_workers_may_take_watchers_of_one_user_at_once(tmp_path):
+def test_two_workers_may_add_watchers_of_one_user_concurrently(tmp_path):
     table = OvertakenTable.create(str(tmp_path / "watchers"), 100)
     subscriptions = Subscriptions(table, HybridClock())
     table.overtake = lambda: subscriptions.put(AOR, watcher_named(b"theirs"), NOW * 1_000)
@@ -78,7 +78,7 @@ def test_two_workers_may_take_watchers_of_one_user_at_once(tmp_path):
     assert {each.call_id for each in subscriptions.of(AOR)} == {b"ours", b"theirs"}
 
 
-def test_a_name_that_ends_another_one_finds_no_place_in_a_full_record(tmp_path):
+def test_name_that_is_suffix_of_another_does_not_enter_full_record(tmp_path):
     table = LocationTable.create(str(tmp_path / "watchers"), 100)
     subscriptions = Subscriptions(table, HybridClock())
     for call_id in (*(b"%d-a" % number for number in range(WATCHERS_TOGETHER)), b"a"):

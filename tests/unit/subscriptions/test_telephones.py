@@ -1,4 +1,4 @@
-"""Which registered telephone takes part in a call: the one that is reached at the same host."""
+"""Tests for matching a call's party to the registered phone reached at the same host."""
 
 from __future__ import annotations
 
@@ -19,18 +19,18 @@ EDGE = b"<sip:edge.example.net;lr>"
 @pytest.mark.parametrize(
     ("received", "path", "reached", "routes", "seen", "is_same"),
     [
-        # behind a router, and behind another one
+        # behind the same NAT router, and behind a different one
         (b"203.0.113.1:5062", b"", b"203.0.113.1:5099", b"", b"203.0.113.1:5099", True),
         (b"203.0.113.1:5062", b"", b"203.0.113.2:5062", b"", b"203.0.113.2:5062", False),
         (b"203.0.113.1:5062", b"", b"", b"", b"203.0.113.1:5062", True),
-        # in our own network, while a customer's has the same address
+        # on the local network, while a customer's phone has the same address
         (b"", b"", b"", b"", b"192.168.1.10:5060", True),
         (b"", b"", b"203.0.113.2:5060", b"", b"203.0.113.2:5060", False),
-        # by a connection, and by IPv6
+        # over a connection, and over IPv6
         (b"203.0.113.1:9;transport=tls", b"", b"203.0.113.1:8;transport=tls", b"", b"", True),
         (b"[2001:db8::1]:5060", b"", b"[2001:db8::1]:5061", b"", b"", True),
         (b"[2001:db8::1]:5060", b"", b"[2001:db8::2]:5060", b"", b"", False),
-        # by another proxy, which has an address and a name
+        # through another proxy, known by address and by name
         (b"", EDGE, b"", EDGE, b"203.0.113.9:5060", True),
         (b"", b"<sip:edge.example.net>, <sip:a@192.0.2.5>", b"", EDGE, b"203.0.113.9:5060", True),
         (b"", b"<sip:203.0.113.9;lr>", b"", b"", b"203.0.113.9:5060", True),
@@ -38,7 +38,7 @@ EDGE = b"<sip:edge.example.net;lr>"
         (b"", b"", b"", EDGE, b"203.0.113.9:5060", False),
     ],
 )
-def test_a_telephone_is_where_it_is_reached(
+def test_phone_is_identified_by_where_it_is_reached(
     tmp_path, received, path, reached, routes, seen, is_same
 ):
     table = LocationTable.create(str(tmp_path / "location.table"), 10)
@@ -49,7 +49,7 @@ def test_a_telephone_is_where_it_is_reached(
     assert (telephone_of(phone) in telephones(INSIDE, reached, routes, seen)) == is_same
 
 
-def test_a_contact_is_the_same_however_it_is_written():
+def test_contact_is_normalised_for_matching():
     written = b"SIP:101@Desk.example.com;transport=tcp"
     other = b"sip:101@desk.example.com:5060"
     assert telephones(written, b"", b"", b"") == telephones(other, b"", b"", b"")
@@ -57,7 +57,7 @@ def test_a_contact_is_the_same_however_it_is_written():
 
 @pytest.mark.parametrize("registered", [b"", b":5060"])
 @pytest.mark.parametrize("called", [b"", b":5060"])
-def test_who_answers_is_a_telephone_with_its_port_or_without(tmp_path, registered, called):
+def test_callee_matches_phone_with_or_without_default_port(tmp_path, registered, called):
     table = LocationTable.create(str(tmp_path / "location.table"), 10)
     binding = Binding(b"sip:101@192.0.2.7" + registered, b"c", 1)
     binding.received = b"192.0.2.9" + registered
@@ -69,8 +69,8 @@ def test_who_answers_is_a_telephone_with_its_port_or_without(tmp_path, registere
 
 
 @pytest.mark.parametrize(("silent", "state"), [(False, "open"), (True, "closed")])
-def test_who_answers_no_pings_is_not_there(tmp_path, silent, state):
-    """And who is called last is."""
+def test_phone_that_fails_pings_has_presence_closed(tmp_path, silent, state):
+    """A responsive phone with the lowest q still counts as open."""
     table = LocationTable.create(str(tmp_path / "location.table"), 10)
     binding = Binding(INSIDE, b"c", 1)
     binding.silent, binding.q = silent, 0
@@ -80,6 +80,6 @@ def test_who_answers_no_pings_is_not_there(tmp_path, silent, state):
     assert f"<basic>{state}</basic>" in presence_of(lookup(table, b"101@example.com", "", 0), [])
 
 
-def test_who_talks_is_on_the_phone_while_another_call_rings():
+def test_presence_is_on_the_phone_while_second_call_rings():
     call = DialogRecord(b"key")
     assert "On the phone" in presence_of([], [Part(call, Leg(b"rings")), Part(call, None)])

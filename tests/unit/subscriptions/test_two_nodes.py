@@ -1,4 +1,4 @@
-"""Nodes that both take subscriptions to one user end with the same, whoever tells first."""
+"""Tests that nodes accepting subscriptions to one user converge in any replication order."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def nodes(tmp_path):
     return Node(tmp_path, 1), Node(tmp_path, 2)
 
 
-def test_both_keep_the_watchers_of_both(nodes):
+def test_both_nodes_keep_watchers_of_both(nodes):
     one, two = nodes
     one.watch(b"a")
     two.watch(b"b")
@@ -56,7 +56,7 @@ def test_both_keep_the_watchers_of_both(nodes):
     assert one.watchers() == two.watchers() == [b"a", b"b"]
 
 
-def test_what_has_ended_at_one_node_does_not_come_back(nodes):
+def test_ended_subscription_is_not_revived_by_replication(nodes):
     one, two = nodes
     one.watch(b"a")
     two.hear(one)
@@ -68,7 +68,7 @@ def test_what_has_ended_at_one_node_does_not_come_back(nodes):
 
 
 def watchers_of(number, expires):
-    """A record's worth."""
+    """Return enough watchers to fill one record."""
     made = []
     for place in range(WATCHERS_TOGETHER):
         watcher = Binding(b"sip:1@192.0.2.4", b"%d.%d" % (number, place), 1)
@@ -79,7 +79,7 @@ def watchers_of(number, expires):
 
 
 @pytest.mark.parametrize(("seconds", "found"), [(60, False), (-1, True)])
-def test_who_watches_no_more_takes_no_place(nodes, seconds, found):
+def test_expired_watchers_do_not_count_against_limit(nodes, seconds, found):
     subscriptions = nodes[0].subscriptions
     keys = keys_of(AOR)[: WATCHERS // WATCHERS_TOGETHER]
     for number, key in enumerate(keys):

@@ -1,4 +1,4 @@
-"""Packets of HEP 3 say who sent what to whom, and no password."""
+"""HEPv3 packets carry source, destination and message, but no credentials."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ Content-Length: 0
 """)
 
 
-def test_what_is_no_whole_message_is_packed_too():
+def test_partial_and_oversized_messages_are_encoded():
     side = address_of(b"192.0.2.1", 5060).sockaddr
     assert hep.read(encode(side, side, False, 0, 1, b"BYE")).call_id == ""
     packet = encode(side, side, False, 0, 1, INVITE + b"x" * 70_000)
@@ -38,7 +38,7 @@ def test_what_is_no_whole_message_is_packed_too():
         "Authorization: secret\r\nProxy-Authorization: secret",
     ],
 )
-def test_no_password_leaves(lines):
+def test_credentials_are_redacted(lines):
     message = b"REGISTER sip:a SIP/2.0\r\n" + lines.encode() + b"\r\nVia: here\r\n\r\n"
     shown = without_logins(message)
     assert b"secret" not in shown
@@ -46,11 +46,11 @@ def test_no_password_leaves(lines):
     assert shown.endswith(b" left out\r\nVia: here\r\n\r\n")
 
 
-def test_no_token_leaves_that_wakes_a_phone():
+def test_push_tokens_are_redacted():
     form = b"REGISTER sip:a SIP/2.0\r\nm: <sip:a@h;pn-prid=%b;ob>, <sip:b@h;PN-Tok=%b>\r\n\r\n"
     assert without_logins(form % (b"AA:remote&BB:voip", b"c%3AA")) == form % ((b"left-out",) * 2)
 
 
-def test_questions_for_a_password_are_shown():
+def test_digest_challenges_are_not_redacted():
     asked = b'SIP/2.0 401 Unauthorized\r\nWWW-Authenticate: Digest nonce="1"\r\n\r\nauthor'
     assert without_logins(asked) == asked

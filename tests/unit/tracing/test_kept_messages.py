@@ -1,4 +1,4 @@
-"""What the status page has of a call that a trace wanted."""
+"""The messages of traced calls that are stored for the status page."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from proxy.shm.event_file import SMALLEST
 from proxy.tracing.message_store import KeptMessage, KeptMessages
 
 
-def test_the_last_messages_of_a_call_until_they_are_old():
+def test_latest_messages_of_a_call_are_stored_until_purged():
     kept = KeptMessages.create(None, SMALLEST)
     for at_us in range(1, 9):
         call_id = b"1@a.example" if at_us % 2 else b"1@b.example"
@@ -21,7 +21,7 @@ def test_the_last_messages_of_a_call_until_they_are_old():
     assert [each.at_us for each in kept.of_call(b"1@a.example", 3)] == [7]
 
 
-def test_a_long_message_is_kept_as_far_as_there_is_room():
+def test_long_message_is_truncated():
     kept = KeptMessages.create(None, SMALLEST)
     kept.keep(KeptMessage(1, b"192.0.2.1:5060", b"192.0.2.2:5060", b"x" * 300, b"I" * 9_000))
     sides = b"192.0.2.1:5060", b"192.0.2.2:5060"
@@ -30,7 +30,7 @@ def test_a_long_message_is_kept_as_far_as_there_is_room():
         KeptMessage.decode(b"cut off")
 
 
-def test_a_call_is_found_behind_many_with_a_like_name():
+def test_call_is_found_among_many_with_a_similar_call_id():
     kept = KeptMessages.create(None, SMALLEST)
     for at_us in range(300):
         kept.keep(KeptMessage(at_us, b"a:1", b"b:1", b"1@%d.example" % at_us, b"BYE"))

@@ -1,4 +1,4 @@
-"""Whoever traces one phone gets its calls whole, and nobody else's."""
+"""A trace for one phone captures all messages of its calls and no others."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ LOGIN = (
         f"Proxy-Authorization: Digest malformed\r\n{LOGIN}",
     ],
 )
-def test_who_withholds_his_name_is_traced(line):
+def test_anonymous_caller_is_traced_by_identity_headers(line):
     hidden = message(caller="sip:anonymous@anonymous.invalid")
     assert selection(caller="4930111").wanted(hidden, PHONE) == 0
     said = hidden.replace(b"Max-Forwards", line.encode() + b"\r\nMax-Forwards")
@@ -80,23 +80,23 @@ def test_who_withholds_his_name_is_traced(line):
         ({"ip": "192.0.2.1", "caller": "4930111", "callee": "4930333"}, False),
     ],
 )
-def test_a_message_is_wanted_if_all_is_so(filters, wanted):
+def test_message_is_traced_if_all_filters_match(filters, wanted):
     assert selection(**filters).wanted(message(), PHONE) == (8 if wanted else 0)
 
 
-def test_an_address_is_the_same_however_it_is_written():
+def test_ip_filter_ignores_address_notation():
     phone = address_of(b"2001:db8::7", 5060).sockaddr
     assert selection(ip="2001:DB8:0::7").wanted(message(), phone) == 8
 
 
-def test_the_dialled_number_finds_a_call_too():
+def test_callee_filter_matches_the_request_uri_too():
     dialled = message("INVITE sip:4930333@example.com SIP/2.0")
     for number in ("4930333", "4930222"):
         assert selection(callee=number).wanted(dialled, PHONE) == 8
 
 
-def test_the_rest_of_a_wanted_call_is_wanted():
-    """The callee's BYE names the sides the other way round, and goes by other addresses."""
+def test_later_messages_of_a_traced_call_are_traced():
+    """The callee's BYE has From and To swapped and uses other addresses."""
     traced = selection(caller="4930111", ip="192.0.2.1")
     bye = message("BYE sip:a@192.0.2.1 SIP/2.0", "sip:4930222@example.com", "sip:4930111@x.example")
     assert traced.wanted(bye, CARRIER) == 0
@@ -106,21 +106,21 @@ def test_the_rest_of_a_wanted_call_is_wanted():
     assert traced.wanted(message(call="2", caller="sip:4930999@example.com"), PHONE) == 0
 
 
-def test_keep_alives_of_one_call_id_are_judged_one_by_one():
+def test_keepalives_sharing_a_call_id_are_matched_individually():
     traced = selection(ip="192.0.2.1")
     ping = message("OPTIONS sip:a@192.0.2.1 SIP/2.0", call="nat-1")
     assert traced.wanted(ping, PHONE) == 8
     assert traced.wanted(ping, CARRIER) == 0
 
 
-def test_what_cannot_be_read_is_nobodys():
+def test_unparsable_message_matches_no_filter():
     assert selection(ip="192.0.2.1").wanted(b"INVITE what is this", PHONE) == 0
     assert selection().wanted(b"INVITE what is this", PHONE) == 8
     odd = message(caller="sip:4930111@[::1", call="odd")
     assert selection(caller="4930111").wanted(odd, PHONE) == 0
 
 
-def test_calls_are_remembered_to_a_bound_and_past_a_change():
+def test_traced_calls_are_limited_and_survive_a_trace_change():
     traced = selection(ip="192.0.2.1")
     traced.wanted(message(call="oldest"), PHONE)
     traced.calls.update(dict.fromkeys(range(TRACED_CALLS - 2), 8))
@@ -136,7 +136,7 @@ def test_calls_are_remembered_to_a_bound_and_past_a_change():
     assert ended.calls == {}
 
 
-def test_the_page_of_a_later_version_can_be_read():
+def test_trace_list_of_a_later_version_can_be_read():
     traces = [Trace(0, "hep", "udp:127.0.0.1:9060"), Trace(1, "x", "tcp:127.0.0.1:1", 9, ip="::1")]
     assert decode(encode(traces)) == traces
     assert decode(b'[{"number":1,"name":"x","collector":"c","colour":"red"}]') == [
@@ -145,7 +145,7 @@ def test_the_page_of_a_later_version_can_be_read():
     assert decode(b"") == []
 
 
-def test_one_call_for_several_traces():
+def test_one_call_can_match_several_traces():
     every, one, ended = Trace(0, "a", ""), Trace(1, "b", "", ip="192.0.2.1"), Trace(2, "c", "")
     traced = Selection([every, one, replace(ended, ip="192.0.2.1")])
     assert traced.wanted(message(), PHONE) == 1 | 2 | 4

@@ -1,4 +1,4 @@
-"""The four machines at work: what they send, when to the millisecond, and that they end."""
+"""The four transaction state machines: what they send, exactly when, and their termination."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ TRANSPORT_ERROR = int(Stimulus.TRANSPORT_ERROR)
 
 
 class Witness(TransactionUser):
-    """Notes what is reported, and when."""
+    """A transaction user that records each event with its time."""
 
     def __init__(self) -> None:
         self.notes: list[tuple[str, float]] = []
@@ -42,7 +42,7 @@ class Witness(TransactionUser):
 
 
 class Bench:
-    """A layer, its clock, and one transaction under test."""
+    """A transaction layer with a simulated clock and one transaction under test."""
 
     def __init__(self, capacity: int = 100, config: TimerConfig | None = None) -> None:
         self.layer = TransactionLayer(config or TimerConfig(), capacity)
@@ -59,7 +59,7 @@ class Bench:
         self.layer.outbox = []
 
     def to(self, moment: float) -> list[float]:
-        """Let time pass up to `moment`; when something was sent meanwhile."""
+        """Advance the clock to `moment` and return the times at which messages were sent."""
         self.note_sent()
         self.sent_at.clear()
         while True:
@@ -110,7 +110,7 @@ def answer(status: int, method: str = "INVITE") -> Message:
 
 
 def tallies(bench: Bench) -> dict[int, int]:
-    """What has been counted at all."""
+    """Return the non-zero counters of the layer."""
     return {column: n for column, n in enumerate(bench.layer.tallies()) if n}
 
 
@@ -142,7 +142,7 @@ def test_a_provisional_ends_timers_a_and_b():
 
 
 @rings
-def test_timer_d_lets_each_repetition_be_acknowledged(rings):
+def test_timer_d_lets_each_retransmitted_failure_be_acknowledged(rings):
     bench = Bench()
     client = bench.call()
     assert [bench.hear(answer(180)) for _ in range(rings)] == [Found.ABSORBED] * rings
@@ -175,7 +175,7 @@ def test_timer_m_lets_every_2xx_through(rings):
         bench.hear(answer(200))
     assert client.state == State.ACCEPTED
     assert bench.user.notes == [("200", 0.0), ("200", 3.0), ("200", 31.9)]
-    assert bench.hear(answer(486)) == Found.ABSORBED  # a failure after a 2xx is nobody's
+    assert bench.hear(answer(486)) == Found.ABSORBED  # a failure after a 2xx is dropped
     bench.to(32)
     assert bench.empty
     assert bench.user.releases == 1
@@ -222,7 +222,7 @@ def test_every_timer_follows_its_setting():
 
 @rings
 @pytest.mark.parametrize("status", [200, 404])
-def test_timer_k_absorbs_what_comes_late(status, rings):
+def test_timer_k_absorbs_late_responses(status, rings):
     bench = Bench()
     client = bench.call("MESSAGE")
     for _ in range(rings):
@@ -237,7 +237,7 @@ def test_timer_k_absorbs_what_comes_late(status, rings):
     assert bench.sent == [request("MESSAGE").data], "and no ACK"
 
 
-def test_timer_g_repeats_a_failure_and_timer_h_ends_it():
+def test_timer_g_retransmits_a_failure_and_timer_h_ends_it():
     bench = Bench()
     bench.serve()
     bench.respond(486)
@@ -265,12 +265,12 @@ def test_an_ack_ends_timer_g_and_timer_i_the_transaction():
     assert bench.hear(request()) == Found.NEW_REQUEST
 
 
-def test_an_invite_is_answered_again_with_the_last_response():
+def test_retransmitted_invite_gets_the_last_response():
     bench = Bench()
     bench.serve()
     bench.hear(request())
     bench.note_sent()
-    assert bench.sent == []  # nothing said yet
+    assert bench.sent == []  # no response has been sent yet
     for status in (100, 180, 486):
         bench.respond(status)
         bench.hear(request())
@@ -282,14 +282,14 @@ def test_an_invite_is_answered_again_with_the_last_response():
     ("status", "state"),
     [(199, State.PROCEEDING), (200, State.ACCEPTED), (299, State.ACCEPTED), (300, State.COMPLETED)],
 )
-def test_both_sides_know_a_response_by_its_class(status, state):
+def test_client_and_server_state_follow_the_response_class(status, state):
     bench = Bench()
     client, server = bench.call(), bench.serve()
     bench.hear(answer(status)), bench.respond(status)
     assert (client.state, server.state) == (state, state)
 
 
-def test_a_request_that_has_been_answered_is_still_known_by_its_call():
+def test_completed_request_still_counts_for_its_call():
     bench, data = Bench(), request("BYE").data
     bench.layer.send_request(b"z9hG4bKa", "BYE", data, CALLEE, 0, bench.user, 0, 4711)
     bench.hear(answer(200, "BYE"))
@@ -301,7 +301,7 @@ def test_timer_l_absorbs_the_invite_and_passes_2xx_and_ack():
     server = bench.serve()
     bench.respond(200)
     assert server.state == State.ACCEPTED
-    assert bench.user.releases == 1  # nothing holds on to the call for 32 s
+    assert bench.user.releases == 1  # the call is not retained for 32 s
     bench.note_sent()
     bench.hear(request())
     bench.note_sent()
@@ -309,7 +309,7 @@ def test_timer_l_absorbs_the_invite_and_passes_2xx_and_ack():
     assert bench.respond(200)
     assert not bench.respond(486)
     assert not bench.respond(180)
-    # RFC 6026: end to end, whatever its branch
+    # RFC 6026: the ACK is end-to-end, whatever its branch.
     assert bench.hear(request("ACK")) == Found.STRAY_ACK
     assert (bench.to(31.9), bench.sent) == ([], [answer(200).data] * 2)
     assert not bench.empty
@@ -320,7 +320,7 @@ def test_timer_l_absorbs_the_invite_and_passes_2xx_and_ack():
 
 @rings
 @pytest.mark.parametrize("status", [200, 404])
-def test_timer_j_repeats_the_last_response(status, rings):
+def test_timer_j_resends_the_last_response(status, rings):
     bench = Bench()
     server = bench.serve("MESSAGE")
     bench.hear(request("MESSAGE"))
@@ -341,7 +341,7 @@ def test_timer_j_repeats_the_last_response(status, rings):
     assert bench.empty
 
 
-def test_what_is_still_to_do_and_for_whose_calls():
+def test_unfinished_transactions_and_their_calls_are_reported():
     bench = Bench()
     bench.call()
     bench.serve()
@@ -352,7 +352,7 @@ def test_what_is_still_to_do_and_for_whose_calls():
 
 
 @pytest.mark.parametrize("method", ["INVITE", "MESSAGE"])
-def test_nothing_is_repeated_over_a_connection(method):
+def test_nothing_is_retransmitted_over_tcp(method):
     bench = Bench()
     caller, callee = (address_by(each, TCP, 7) for each in (CALLER, CALLEE))
     datagram = request(method).data
@@ -367,7 +367,7 @@ def test_nothing_is_repeated_over_a_connection(method):
     assert lags == ([] if method == "INVITE" else E[2:]), "RFC 4320: who waits has to know"
 
 
-def test_what_this_worker_answers_to_itself_takes_no_socket():
+def test_response_to_the_worker_itself_bypasses_the_socket():
     bench, home = Bench(), []
     bench.layer.come_home = home.append
     bench.server = bench.layer.serve(request(), CALLER, OURSELVES, bench.user)
@@ -394,7 +394,7 @@ def test_a_terminated_transaction_does_nothing_more():
     assert bench.layer.taken == 0
 
 
-def test_who_gives_up_because_nobody_answers_sends_nothing_more():
+def test_transaction_abandoned_when_lagging_sends_nothing_more():
     class Leaving(Witness):
         def lagging(self, client: Transaction, now: float) -> None:
             bench.layer.abandon(client)
@@ -426,7 +426,7 @@ def test_a_transport_failure_is_reported_once(method, heard, told):
 
 
 @pytest.mark.parametrize(("method", "status", "left"), [("INVITE", 0, 1), ("MESSAGE", 100, 0)])
-def test_of_a_caller_who_cannot_be_reached_is_told_while_it_waits(method, status, left):
+def test_server_transport_error_is_reported_before_the_final_response(method, status, left):
     bench = Bench()
     server = bench.serve(method)
     if status:
@@ -435,7 +435,7 @@ def test_of_a_caller_who_cannot_be_reached_is_told_while_it_waits(method, status
     assert (bench.user.notes, len(bench.layer.servers)) == ([("transport", 0.0)], left)
 
 
-def test_a_user_that_raises_leaves_a_transaction_that_ends():
+def test_transaction_still_terminates_if_its_user_raises():
     class Raising(Witness):
         def response_received(self, client: Transaction, response: Message, now: float) -> None:
             raise ValueError("a mistake above")
@@ -464,7 +464,7 @@ def test_matching_is_by_branch_sent_by_and_method():
     assert bench.hear(answer(200)) == Found.ABSORBED
 
 
-def test_without_the_cookie_everything_else_identifies_a_request():
+def test_request_without_the_magic_cookie_is_matched_by_its_other_fields():
     bench = Bench()
     old = parse(request().data.replace(b"z9hG4bKa", b"1"))
     bench.layer.serve(old, CALLER, 0, bench.user)
@@ -476,7 +476,7 @@ def test_without_the_cookie_everything_else_identifies_a_request():
         assert bench.hear(parse(old.data.replace(part, other))) == Found.NEW_REQUEST
 
 
-def test_capacity_counts_both_kinds():
+def test_capacity_counts_client_and_server_transactions():
     bench = Bench(capacity=3)
     assert not bench.layer.crowded()
     bench.serve()
@@ -502,7 +502,7 @@ def test_large_messages_take_more_of_the_capacity():
     assert bench.layer.taken == 0
 
 
-def test_large_answers_take_more_of_the_capacity():
+def test_large_responses_take_more_of_the_capacity():
     bench = Bench()
     server = bench.serve("MESSAGE")
     client = bench.call("MESSAGE")
@@ -514,7 +514,7 @@ def test_large_answers_take_more_of_the_capacity():
     assert bench.layer.taken == 0
 
 
-def test_what_cannot_be_parsed_again_is_not_acknowledged_but_ends():
+def test_unparsable_sent_invite_gets_no_ack_but_terminates():
     bench = Bench()
     lines = b"".join(b"X-%d: 1\r\n" % number for number in range(200))
     datagram = request().data.replace(b"Content-Length", lines + b"Content-Length")
@@ -526,7 +526,7 @@ def test_what_cannot_be_parsed_again_is_not_acknowledged_but_ends():
     assert bench.empty
 
 
-def test_a_server_transaction_is_tallied_once_by_what_it_sent():
+def test_server_transaction_is_counted_once_by_its_final_response():
     bench = Bench()
     bench.serve()
     for status in (180, 603, 603):
@@ -535,12 +535,12 @@ def test_a_server_transaction_is_tallied_once_by_what_it_sent():
     bench = Bench()
     bench.serve()
     assert bench.respond(200)
-    assert bench.respond(200)  # that of another phone
+    assert bench.respond(200)  # the 2xx of another branch
     assert tallies(bench) == {2: 1}
 
 
 @pytest.mark.parametrize(("method", "status"), [("INVITE", 200), ("BYE", 200), ("INVITE", 180)])
-def test_what_is_never_sent_again_is_not_kept(method, status):
+def test_request_is_freed_once_it_cannot_be_retransmitted(method, status):
     bench = Bench()
     client = bench.call(method)
     bench.hear(answer(status, method))

@@ -1,4 +1,4 @@
-"""The tables are complete, and say what the RFCs say where it is easy to get wrong."""
+"""Transaction state tables, transaction matching and timers."""
 
 from __future__ import annotations
 
@@ -21,12 +21,12 @@ from proxy.transaction.timers import Timed, TimerConfig, Timers
 
 
 @pytest.mark.parametrize("machine", Machine)
-def test_every_pair_is_listed(machine):
+def test_every_state_handles_every_stimulus(machine):
     for state, row in TABLES[machine].items():
         assert tuple(row) == STIMULI[machine] or set(row) == set(STIMULI[machine]), state
 
 
-# -- Which messages belong to one transaction -----------------------------------------------------
+# -- Transaction matching -------------------------------------------------------------------------
 
 
 def request(via: str, method: str = "INVITE", call_id: str = "c1") -> Message:
@@ -61,12 +61,12 @@ def test_another_branch_or_sender_is_another_transaction(via):
 
 
 @pytest.mark.parametrize("via", ["192.0.2.1", "192.0.2.1;branch=1", "192.0.2.1;branch=z9hG4bK"])
-def test_without_a_branch_of_our_days_the_whole_request_decides(via):
+def test_without_an_rfc_3261_branch_the_whole_request_is_the_key(via):
     assert server_key(request(via)) == server_key(request(via, "ACK"))
     assert server_key(request(via)) != server_key(request(via, call_id="c2"))
 
 
-def test_the_latest_of_a_key_is_found_and_each_leaves_for_itself():
+def test_latest_entry_for_a_key_is_found_and_entries_are_removed_singly():
     known = Matching(16)
     one, other = Matched(), Matched()
     known.enter("BYE", b"a", one)
@@ -77,14 +77,14 @@ def test_the_latest_of_a_key_is_found_and_each_leaves_for_itself():
     known.leave(other)
     assert known.of("BYE") == known.everything() == [one]
     assert known.of("INVITE") == []
-    known.leave(other)  # which is gone
+    known.leave(other)  # already removed
     known.leave(one)
     assert known.find("BYE", b"a") is None
     assert len(known) == 0
 
 
 @given(st.lists(st.tuples(st.sampled_from(("INVITE", "BYE")), st.integers(0, 300)), max_size=400))
-def test_a_crowded_table_holds_what_a_dict_would(steps):
+def test_crowded_table_behaves_like_a_dict(steps):
     known = Matching(0)
     there: dict[tuple[str, bytes], Matched] = {}
     for method, number in steps:
@@ -100,7 +100,7 @@ def test_a_crowded_table_holds_what_a_dict_would(steps):
     assert set(map(id, known.everything())) == set(map(id, there.values()))
 
 
-def test_branches_of_ours_are_found_and_spread():
+def test_own_branches_are_found_and_spread_evenly():
     signer = Signer(b"a secret of the cluster")
     known = Matching(4_000, signed=True)
     sent = {}
@@ -112,14 +112,14 @@ def test_branches_of_ours_are_found_and_spread():
     for branch, one in sent.items():
         assert known.find("INVITE", branch) is one
         assert known.find("INVITE", branch[:-1] + b"x") is None
-    # as many places are taken as chance takes, of 2,048 and more
+    # As many of the 2,048 or more buckets are used as a random hash would use.
     assert len({known.mark_of(branch) & 2_047 for branch in sent}) > 700
     short = Matched()
     known.enter("CANCEL", b"z9hG4bK1", short)
     assert known.find("CANCEL", b"z9hG4bK1") is short
 
 
-def test_who_leaves_the_middle_of_a_chain_takes_nobody_along():
+def test_removal_from_the_middle_of_a_chain_keeps_the_other_entries():
     known, ones = Matching(16), [Matched() for _ in range(5)]
     for one in ones:
         known.enter("BYE", b"a", one)
@@ -127,18 +127,18 @@ def test_who_leaves_the_middle_of_a_chain_takes_nobody_along():
     assert known.everything() == [ones[4], ones[3], ones[2], ones[0]]
 
 
-def test_keys_of_others_are_placed_by_all_of_their_bytes():
-    """Or a sender could make one chain of all."""
+def test_foreign_keys_are_hashed_over_all_their_bytes():
+    """Otherwise a sender could force all entries into one chain."""
     known = Matching(16)
     keys = [b"%0*d" % (BRANCH_BYTES, number) for number in range(99)]
     assert len({known.mark_of(key) for key in keys}) > 1
 
 
-# -- Timers fire at their moment, in their order, and never come back -----------------------------
+# -- Timers fire on time, in order, and only once -------------------------------------------------
 
 
 class Bell(Timed):
-    """Notes when it rang, by which timer."""
+    """A timer target that records each firing with its timer ID and time."""
 
     def __init__(self) -> None:
         self.rings: list[tuple[int, float]] = []
@@ -148,7 +148,7 @@ class Bell(Timed):
 
 
 class Snooze(Bell):
-    """Starts itself anew when it rings."""
+    """A timer target that restarts its timer when it fires."""
 
     def __init__(self, timers: Timers, times: int) -> None:
         super().__init__()
@@ -183,7 +183,7 @@ def test_a_timer_started_by_a_timer_waits_its_own_time():
     timers = Timers()
     bell = Snooze(timers, 2)
     timers.start(0.0, 0.5, bell, 1)
-    assert timers.fire_due(10.0) == 1  # the turn was late: what it starts is due later still
+    assert timers.fire_due(10.0) == 1  # a late iteration delays the timers that it starts
     assert timers.next_deadline() == 10.5
     assert timers.fire_due(10.5) == 1
     assert timers.fire_due(11.0) == 1
@@ -199,7 +199,7 @@ def test_a_timer_started_by_a_timer_waits_its_own_time():
     ),
     st.lists(st.floats(0, 200), max_size=10),
 )
-def test_whatever_is_started_fires_by_its_deadline(starts, looks):
+def test_every_started_timer_fires_by_its_deadline(starts, looks):
     timers, bell = Timers(), Bell()
     starts.sort()
     for number, (now, duration) in enumerate(starts):
@@ -215,14 +215,14 @@ def test_whatever_is_started_fires_by_its_deadline(starts, looks):
 
 
 class Broken(Bell):
-    """Fails when it rings."""
+    """A timer target that raises when it fires."""
 
     def fire(self, timer: int, now: float) -> None:
         super().fire(timer, now)
         raise RuntimeError("broken")
 
 
-def test_one_that_fails_costs_none_of_those_started_with_it():
+def test_failing_timer_does_not_affect_others_with_the_same_deadline():
     timers, before, broken, after = Timers(), Bell(), Broken(), Bell()
     for bell in (before, broken, after):
         timers.start(0.0, 0.5, bell, 1)
@@ -235,7 +235,7 @@ def test_one_that_fails_costs_none_of_those_started_with_it():
     assert [len(bell.rings) for bell in (before, broken, after)] == [1, 1, 1]
 
 
-def test_the_last_may_fail_and_more_may_come():
+def test_timers_still_work_after_the_last_one_failed():
     timers, broken, after = Timers(), Broken(), Bell()
     timers.start(0.0, 0.5, broken, 1)
     with pytest.raises(RuntimeError):
@@ -247,7 +247,7 @@ def test_the_last_may_fail_and_more_may_come():
     assert after.rings == [(2, 1.0), (3, 2.0)]
 
 
-def test_nobody_is_held_on_to_after_the_last_timer():
+def test_fired_timers_release_their_target():
     timers, bell = Timers(), Bell()
     holders = sys.getrefcount(bell)
     for _ in range(3):
@@ -256,7 +256,7 @@ def test_nobody_is_held_on_to_after_the_last_timer():
     assert sys.getrefcount(bell) == holders
 
 
-def test_all_timers_of_a_busy_moment_fire():
+def test_many_timers_with_one_deadline_all_fire():
     timers, bell = Timers(), Bell()
     for number in range(1_000):
         timers.start(0.0, 1.0, bell, number)

@@ -1,4 +1,4 @@
-"""A child without a process: real tables, real descriptors, a log that is a list."""
+"""Fixtures for a `Child` without a process: real tables and descriptors, an in-memory log."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ SO_TIMESTAMPNS = 35  # asm-generic/socket.h
 
 
 class Lines(list[str]):
-    """Log lines as they are written."""
+    """Log sink that collects the lines in a list."""
 
     def take(self, line: bytes) -> bool:
         self.append(line.decode())
@@ -34,14 +34,14 @@ class Lines(list[str]):
 
 
 def is_readable(fd: int | socket.socket, within_ms: int = 0) -> bool:
-    poll = select.poll()  # select() knows no descriptor above 1,023
+    poll = select.poll()  # select() cannot handle descriptors above 1,023
     poll.register(fd, select.POLLIN)
     return bool(poll.poll(within_ms))
 
 
 @contextmanager
 def without_rights() -> Iterator[None]:
-    """Root is nobody meanwhile."""
+    """Run the block as an unprivileged user if the tests run as root."""
     before = os.geteuid()
     os.seteuid(before or 65_534)
     try:
@@ -52,7 +52,7 @@ def without_rights() -> Iterator[None]:
 
 @pytest.fixture(scope="session", autouse=True)
 def _times_of_arrival() -> Iterator[None]:
-    """The kernel begins to note them a moment after the first socket has asked for them."""
+    """Wait until the kernel timestamps datagrams, which starts shortly after first requested."""
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
         sock.setsockopt(socket.SOL_SOCKET, SO_TIMESTAMPNS, 1)
         sock.bind(("127.0.0.1", 0))
@@ -61,7 +61,8 @@ def _times_of_arrival() -> Iterator[None]:
             sock.sendto(b"", sock.getsockname())
             sent_ns = time.time_ns()
             seconds, nanoseconds = struct.unpack("qq", sock.recvmsg(1, 64)[1][0][2])
-            return seconds * 10**9 + nanoseconds <= sent_ns  # else it is the time of reading
+            # otherwise the timestamp is the time of the read
+            return seconds * 10**9 + nanoseconds <= sent_ns
 
         wait_for(are_noted)
         yield
@@ -103,7 +104,7 @@ def child(config: Config, log: Log) -> Iterator[Child]:
         sockets=[],
         neighbours=[],
         listeners=[],
-        inbox_eventfds=[-1 for _ in tables.inboxes],  # nobody sleeps
+        inbox_eventfds=[-1 for _ in tables.inboxes],  # no worker needs a wakeup
         bell=bell,
         tables=tables,
         stop_fd=-1,
@@ -124,7 +125,7 @@ def child(config: Config, log: Log) -> Iterator[Child]:
 
 @pytest.fixture
 def pauses(monkeypatch: pytest.MonkeyPatch) -> list[None]:
-    """One for each time that a child has given a sign of life in the midst of long work."""
+    """Return a list that gets one entry per heartbeat that a child sends during long work."""
     made: list[None] = []
     pause = Child.pause
     monkeypatch.setattr(Child, "pause", lambda child: made.append(pause(child)))
@@ -133,7 +134,7 @@ def pauses(monkeypatch: pytest.MonkeyPatch) -> list[None]:
 
 @pytest.fixture
 def tokyo(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    """Nine hours east of Greenwich, the whole year."""
+    """Set the time zone to UTC+9, without daylight saving time."""
     monkeypatch.setenv("TZ", "JST-9")
     time.tzset()
     yield

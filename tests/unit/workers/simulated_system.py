@@ -1,4 +1,4 @@
-"""An operating system without processes: a clock, numbers that stand for children, their rows."""
+"""Simulated operating system for supervisor tests: clock, child PIDs and process table."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ MOST_WAITS: Final = 20_000
 
 
 class Machine:
-    """Processes that exist as numbers only, and a clock that moves when the supervisor waits."""
+    """Fake OS whose processes are only PIDs and whose clock advances when the supervisor waits."""
 
     def __init__(self) -> None:
         self.clock = 100.0
@@ -77,10 +77,10 @@ class Machine:
         assert timeout_s is not None
         self.waits += 1
         if self.waits >= MOST_WAITS:
-            raise SystemExit("it never ends")  # what is a mere exception is survived
+            raise SystemExit("it never ends")  # the supervisor would survive an ordinary exception
         if self.script:
             self.script.pop(0)()
-        elif not self.ended:  # an end wakes the supervisor at once
+        elif not self.ended:  # a child's exit wakes the supervisor immediately
             self.clock += max(timeout_s, 0.001)
         self.at_each_wait()
         found.extend(self.signals)
@@ -88,7 +88,7 @@ class Machine:
 
 
 class Rows:
-    """The process table: heartbeats as tests set them, counters as they are counted."""
+    """Fake process table: tests set the heartbeats and inspect the counters."""
 
     def __init__(self) -> None:
         self.beats: Counter[int] = Counter()
@@ -103,7 +103,7 @@ class Rows:
         self.beats[row] = now_ms
 
     def counters(self, row: int) -> Any:
-        """The supervisor counts in its own row alone, for a row has one writer."""
+        """Return fake counters that record only row 0, the one row the supervisor may write."""
         return SimpleNamespace(
             add=lambda column, n=1: self.counted.update({} if row else {column: n}),
             set=lambda column, value: self.gauges[row].update({column: value}),
@@ -114,7 +114,7 @@ class Rows:
 
 
 class Property:
-    """The holdings of a supervisor that owns nothing real but its eventfds."""
+    """Fake supervisor resources; only the eventfds are real."""
 
     def __init__(self, machine: Machine, drain_s: float) -> None:
         self.machine = machine
@@ -122,7 +122,7 @@ class Property:
         self.said: list[str] = []
         self.closed: list[bool] = []
         self.up: set[int] = set()
-        self.used: Any = None  # the addresses for which sockets were kept at last
+        self.used: Any = None  # the addresses whose sockets were last kept open
         self.done: Counter[str] = Counter()
         say = self._say
         self.log = SimpleNamespace(debug=say, info=say, notice=say, warning=say, error=say)
@@ -213,7 +213,7 @@ class World:
         os.close(self.property.board.fd)
 
     def run(self, *steps: Any) -> int:
-        """Live through `steps`, then through a TERM that everybody obeys."""
+        """Run the supervisor through `steps`, then a SIGTERM on which all children exit."""
         self.machine.script = [self.all_up, *steps, self.term, self.all_end]
         return self.supervisor.run()
 
@@ -245,7 +245,7 @@ class World:
 
 
 class System:
-    """A supervisor with simulated children, who do as they are ordered."""
+    """Supervisor with simulated children that obey its commands."""
 
     def __init__(self, drain_s: float = 20.0) -> None:
         self.world = World(drain_s)
@@ -254,12 +254,12 @@ class System:
         self.generations = self.supervisor.generations
         self.places = self.property.tables.places
         self.machine.at_each_wait = self.live
-        self.calls: dict[int, int] = {}  # by place: how many a worker there has under way
+        self.calls: dict[int, int] = {}  # calls in progress, by worker position
         self.reluctant: set[int] = set()  # generations whose workers do not become ready
-        self.failing: set[int] = set()  # and those whose workers cannot start
-        self.mute: set[int] = set()  # workers that end when they are to say that they are up
-        self.lingering: set[int] = set()  # generations whose workers take long to end
-        self.verdict: ConfigRevision | None = None  # None: the files are wrong
+        self.failing: set[int] = set()  # generations whose workers cannot start
+        self.mute: set[int] = set()  # workers that exit instead of reporting ready
+        self.lingering: set[int] = set()  # generations whose workers are slow to exit
+        self.verdict: ConfigRevision | None = None  # None: the configuration is invalid
         self.unread_since: float | None = None
         self.longest_unread = 0.0
         self.scarce: Any = None
@@ -269,7 +269,7 @@ class System:
         return self.supervisor.life.stage
 
     def live(self) -> None:
-        """What everybody does between two waits of the supervisor."""
+        """Simulate what all children do between two waits of the supervisor."""
         slots = {slot.pid: slot for slot in self.supervisor.slots}
         for pid in list(self.machine.living):
             slot = slots.get(pid)
@@ -288,7 +288,7 @@ class System:
         self.look_for_a_gap()
 
     def does(self, slot: Slot) -> bool:
-        """Whether it does what it is there for."""
+        """Return True if the child in `slot` should act in this step."""
         return True
 
     def try_revision(self, pid: int) -> None:
@@ -322,11 +322,11 @@ class System:
             live = self.calls.get(place, 0)
             self.places.reach(place, WorkerPhase.DRAINING if live else WorkerPhase.EMPTY, live)
         if 0 < self.places.seen(place) < self.places.version:
-            os.eventfd_read(slot.stop_fd)  # fails unless it has been told to look
+            os.eventfd_read(slot.stop_fd)  # fails unless the worker was notified
         self.places.see(place, self.places.version)
 
     def look_for_a_gap(self) -> None:
-        """Somebody reads the sockets, always, but for the moment of a hand-over."""
+        """Assert that a worker is always reading the sockets, except briefly during a handover."""
         reading = any(
             self.places.ordered(place) in {WorkerCommand.SERVE, WorkerCommand.REFUSE}
             for place in range(PLACES)

@@ -1,4 +1,4 @@
-"""What workers share about users, and what operators see of it."""
+"""Tests for the authentication data that workers share, and its control commands."""
 
 from __future__ import annotations
 
@@ -58,8 +58,8 @@ def answers_of(tables: AccessTables) -> AnswerCache:
 
 
 @pytest.mark.parametrize("realm", ["example.com", "voice"])
-def test_whatever_is_cached_of_a_user_is_dropped(child, tables, realm):
-    """Under a realm for several domains a user is kept by the domain as well."""
+def test_auth_drop_removes_all_cache_entries_of_user(child, tables, realm):
+    """When a realm covers several domains, the cache key also includes the domain."""
     keys = [
         subscriber_key(b"carol", each.encode(), domain, full)
         for each in sorted({realm, "example.com"})
@@ -88,7 +88,7 @@ def test_whatever_is_cached_of_a_user_is_dropped(child, tables, realm):
     assert tables.answers.count == 0
 
 
-def test_a_user_is_dropped_by_a_domain_that_only_the_database_has(child, tables):
+def test_auth_drop_accepts_domain_known_only_to_database(child, tables):
     node = child.config.node.model_copy(update={"domains": ("a.example", "b.example")})
     child.config = child.config.model_copy(update={"node": node})
     for domain in (b"listed.example", b"Voice", b"a.example", b"b.example"):
@@ -100,16 +100,16 @@ def test_a_user_is_dropped_by_a_domain_that_only_the_database_has(child, tables)
     assert tables.answers.count == 0
 
 
-def test_without_a_name_everybody_is_dropped(child, tables):
+def test_auth_drop_without_user_clears_cache(child, tables):
     for number in range(50):
         answers_of(tables).keep(b"s%d" % number, FOUND, b"\1", int(time.time()))
     assert Commands(child).call("auth_drop", []) == "OK"
     assert tables.answers.count == 0
 
 
-def test_all_questions_that_nobody_answered_go_with_the_next(child, tmp_path_factory):
+def test_next_query_discards_timed_out_queries(child, tmp_path_factory):
     world = World(tmp_path_factory.mktemp("world"))
-    child.reader_eventfds = [-1] * 9  # nobody sleeps
+    child.reader_eventfds = [-1] * 9  # no reader needs a wakeup
     questions = StorageClient(child, world.worker)
     for seconds in (0, KEPT_SECONDS + 1, 0):
         questions.ask(Kind.SUBSCRIBER, [b"alice", b"example.com"], Pending())
@@ -117,7 +117,7 @@ def test_all_questions_that_nobody_answered_go_with_the_next(child, tmp_path_fac
     assert list(questions.open) == [3]
 
 
-def test_the_storage_process_of_the_first_version_tells_of_no_hashes(child, tables):
+def test_lists_complete_with_first_version_storage_status(child, tables):
     lists = Lists(child, tables, worker=None, ask=None)  # type: ignore[arg-type]
     lists.seen = dict.fromkeys(lists.seen, 1)
     assert not lists.is_complete, "nobody has said anything"
@@ -137,7 +137,7 @@ def test_the_storage_process_of_the_first_version_tells_of_no_hashes(child, tabl
         (["down", "down"], False, True),
     ],
 )
-def test_a_worker_begins_once_its_phones_are_there_or_no_database_answers(
+def test_worker_starts_once_bindings_are_loaded_or_databases_are_down(
     child, tables, states, loaded, is_complete
 ):
     lists = Lists(child, tables, worker=None, ask=None)  # type: ignore[arg-type]
@@ -152,15 +152,15 @@ def test_a_list_is_read_once(child, tables):
     worker: Any = SimpleNamespace(now=5.0, addresses=None)
     lists = Lists(child, tables, worker, lambda kind, fields, pending: None)
     lists.load(ADDRESSES)
-    assert 5.0 < lists.load_at[ADDRESSES] < 60  # should nobody answer
-    lists.loaded(ADDRESSES, LATE)  # but perhaps it does
+    assert 5.0 < lists.load_at[ADDRESSES] < 60  # retry time, in case no result arrives
+    lists.loaded(ADDRESSES, LATE)  # the result may still arrive
     assert lists.load_at[ADDRESSES] == 65
     lists.loaded(ADDRESSES, SimpleNamespace(status=Status.ANSWERED, rows=[]))
     assert lists.load_at[ADDRESSES] == float("inf")
 
 
 @pytest.mark.parametrize(("known", "generation"), [(0, 1), (3, 3)])
-def test_a_table_that_is_gone_leaves_what_was_known(child, tables, known, generation):
+def test_missing_table_keeps_previous_list(child, tables, known, generation):
     lists = Lists(child, tables, SimpleNamespace(now=5.0), None)  # type: ignore[arg-type]
     page, place = tables.list_in(ADDRESSES)
     for _ in range(known):
@@ -170,7 +170,7 @@ def test_a_table_that_is_gone_leaves_what_was_known(child, tables, known, genera
 
 
 class Loading:
-    """A worker that loads lists, and what a database says of them."""
+    """Worker that loads lists from a fake database."""
 
     def __init__(self, child: Child, folder: Path, first: bool) -> None:
         child = copy.copy(child)
@@ -187,7 +187,7 @@ class Loading:
         pending.finish(SimpleNamespace(status=status, rows=rows))
 
     def play(self, seconds: int) -> list[int]:
-        """Tick by tick; what was asked for."""
+        """Tick once per second for `seconds` and return the kinds of query that were sent."""
         self.asked.clear()
         for _ in range(seconds):
             self.world.wait(1)
@@ -201,8 +201,8 @@ class Loading:
         return all(each.serves(b"new.example") for each in kept)
 
 
-def test_one_worker_loads_the_lists_and_all_take_them_over(child, tables, tmp_path_factory):
-    """What the database lacks is asked for seldom, and soon again while it is away."""
+def test_one_worker_loads_lists_and_all_apply_them(child, tables, tmp_path_factory):
+    """A missing table is retried rarely; an unreachable database is retried soon."""
     other = Loading(child, tmp_path_factory.mktemp("other"), first=False)
     first = Loading(child, tmp_path_factory.mktemp("first"), first=True)
     assert first.play(1) == sorted(LIST_KINDS.values())
@@ -221,7 +221,7 @@ def test_one_worker_loads_the_lists_and_all_take_them_over(child, tables, tmp_pa
     assert Kind.HASHES in first.asked
     assert other.play(1) == []
     assert other.serves
-    other.world.worker.identity.domains.replace([])  # by objects that are new
+    other.world.worker.identity.domains.replace([])  # as if the objects had been recreated
     other.lists.begin_anew()
     assert other.serves
 
@@ -242,7 +242,7 @@ def test_a_list_that_changes_while_it_is_read_is_read_again(child, tables, tmp_p
     assert worker.serves, "until then the one before holds"
 
 
-def test_addresses_and_the_dialplan_hold_for_all_and_one_worker_tells_the_mistakes(
+def test_addresses_and_dialplan_apply_to_all_and_one_worker_logs_errors(
     child, tables, tmp_path_factory, lines
 ):
     workers = [
@@ -268,7 +268,7 @@ def test_addresses_and_the_dialplan_hold_for_all_and_one_worker_tells_the_mistak
     assert "list too long reason=" in lines[-1]
 
 
-def test_who_serves_takes_a_long_list_over_in_steps_and_once(
+def test_serving_worker_applies_long_list_incrementally_and_once(
     child, tables, tmp_path_factory, lines, monkeypatch
 ):
     worker, groups = Loading(child, tmp_path_factory.mktemp("own"), first=True), []
@@ -294,7 +294,7 @@ def test_who_serves_takes_a_long_list_over_in_steps_and_once(
 
 
 @pytest.mark.parametrize("lacking", list(LIST_KINDS))
-def test_a_worker_waits_for_each_list_that_the_storage_process_knows(child, tables, lacking):
+def test_worker_waits_for_each_list_that_storage_supports(child, tables, lacking):
     lists, found = Lists(child, tables, worker=None, ask=None), []  # type: ignore[arg-type]
     lists.seen, lists.has_looked = dict.fromkeys(lists.seen, 1) | {lacking: 0}, True
     for more in ({}, {"lists": True}):
@@ -304,13 +304,13 @@ def test_a_worker_waits_for_each_list_that_the_storage_process_knows(child, tabl
     assert found == [lacking == DIALPLAN, False]
 
 
-def test_what_the_database_says_of_a_user_is_told_to_the_other_workers(child):
+def test_user_credentials_are_shared_with_other_workers(child):
     tell_others(child, b"news")
     told = [[data for *_, data in child.tables.inbox(place).pop(9)] for place in (0, 1)]
     assert told == [[], [bytes((InternalMessage.CREDENTIALS,)) + b"news"]]
 
 
-def test_of_passwords_that_the_policy_finds_the_database_has_no_hashes(child, tables):
+def test_hashes_are_not_queried_when_policy_supplies_passwords(child, tables):
     asked: list[int] = []
     for asks_policy in (True, False):
         auth = SimpleNamespace(asks_policy=asks_policy)
@@ -321,10 +321,10 @@ def test_of_passwords_that_the_policy_finds_the_database_has_no_hashes(child, ta
     assert asked == [Kind.HASHES]
 
 
-def test_only_hashes_that_the_users_have_are_offered(child, tables):
+def test_only_digest_algorithms_with_stored_hashes_are_offered(child, tables):
     offered: list[tuple[bool, ...]] = []
     auth = SimpleNamespace(asks_policy=False, offer=offered.append)
-    rows = [[b"1", b"0"], [b"False", b"True"]]  # as SQLite and as PostgreSQL say it
+    rows = [[b"1", b"0"], [b"False", b"True"]]  # booleans as SQLite and PostgreSQL return them
 
     def answer(_kind: int, _fields: object, pending: Pending) -> None:
         pending.finish(SimpleNamespace(status=Status.ANSWERED, rows=[rows.pop(0)]))
@@ -333,19 +333,19 @@ def test_only_hashes_that_the_users_have_are_offered(child, tables):
     lists.look(), lists.look()
     assert offered == [(True, True, False), (True, False, True)]
     assert lists.has_looked
-    for status in (Status.UNAVAILABLE, None, Status.FAILED):  # the last: there is no such table
+    for status in (Status.UNAVAILABLE, None, Status.FAILED):  # FAILED: the table does not exist
         pending, lists.look_at, lists.has_looked = Pending(), 305.0, False
         pending.finish(LATE if status is None else SimpleNamespace(status=status, rows=[]))
         lists.looked(pending)
         wanted = (305.0, True) if status == Status.FAILED else (10.0, False)
         assert (lists.look_at, lists.has_looked) == wanted
-    lists.worker.features[Authentication] = None  # the database is there for something else
+    lists.worker.features[Authentication] = None  # the database is not used for authentication
     lists.offer()
     assert len(offered) == 2
 
 
-def test_each_worker_of_each_node_has_nonces_of_its_own(child):
-    """Else a phone's first request could count as another one's second."""
+def test_nonces_are_unique_per_node_and_worker(child):
+    """Otherwise one phone's first request could count as another phone's second."""
     config, made = child.config, set()
     for anycast, node, child.index in product((False, True), (1, 2), (0, 1)):
         cluster = config.cluster.model_copy(update={"anycast": anycast})
@@ -357,7 +357,7 @@ def test_each_worker_of_each_node_has_nonces_of_its_own(child):
     assert len(made) == 8
 
 
-def test_files_come_back_and_change_their_size(tmp_path, log):
+def test_table_files_persist_and_can_be_resized(tmp_path, log):
     config = configured(tmp_path)
     tables = open_tables(config, log)
     now_ms = time.time_ns() // 1_000_000 + 1
@@ -376,7 +376,7 @@ def test_files_come_back_and_change_their_size(tmp_path, log):
     larger.close(clean=True)
 
 
-def test_a_file_that_cannot_be_trusted_is_put_aside(tmp_path, log, lines):
+def test_corrupt_table_file_is_renamed(tmp_path, log, lines):
     for name in ("answers.table", "nonces.table", "lists.page"):
         (tmp_path / name).write_bytes(b"nonsense" * 1_000)
     tables = open_tables(configured(tmp_path), log)
@@ -385,7 +385,7 @@ def test_a_file_that_cannot_be_trusted_is_put_aside(tmp_path, log, lines):
     tables.close(clean=True)
 
 
-def test_the_timekeeper_drops_what_nobody_may_believe(child, tables, pauses, monkeypatch):
+def test_timekeeper_removes_expired_cache_entries(child, tables, pauses, monkeypatch):
     answers = answers_of(tables)
     now = int(time.time())
     answers.keep(b"sr\0known", FOUND, b"", now)
@@ -406,6 +406,6 @@ def test_the_timekeeper_drops_what_nobody_may_believe(child, tables, pauses, mon
     sweeper.forget(now + 1000)
     assert (tables.answers.count, len(pauses) > 5) == (0, True)
     assert run(lambda: [tables.answers.acquire(3), tables.answers.slabs.take(99, 3, 0)]) == 0
-    monkeypatch.setattr("workers.timekeeper.process.SCAVENGE_SLOTS", 10**9)  # wherever it lies
+    monkeypatch.setattr("workers.timekeeper.process.SCAVENGE_SLOTS", 10**9)  # scan every slot
     sweeper.forget(now + 1000)
     assert tables.answers.leaks_recovered == 1, "and what a dead writer had taken"

@@ -1,4 +1,4 @@
-"""The sockets between nodes: real ones, with real strangers, forgers and silent peers."""
+"""Tests for the cluster bus on real sockets, with unknown, spoofing and stalled peers."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ READY = b"\x04\x1c\x05READY\x0bSocket-Type\x00\x00\x00\x06DEALER"
 
 
 def free_port(host: str = "127.0.0.1") -> int:
-    """A port whose next one is free as well."""
+    """Return a free port whose successor is also free."""
     for _ in range(50):
         with socket.socket() as first, socket.socket() as second:
             first.bind((host, 0))
@@ -48,7 +48,7 @@ def frame(sender: int, text: bytes = b"x", hops: int = 0) -> bytes:
 
 
 class Nodes:
-    """Buses that know each other."""
+    """Three bus endpoints and their keys, to be connected as peers."""
 
     def __init__(self, secure: bool) -> None:
         pairs = [zmq.curve_keypair() for _ in range(3)]
@@ -99,7 +99,7 @@ def secured() -> Iterator[Nodes]:
 
 
 def wait_for(check: Callable[[], object], *buses: Bus, timeout_s: float = 20.0) -> object:
-    """The first true value of `check`, while the buses let people in."""
+    """Return the first true value of `check`, while the buses accept connections."""
     deadline = time.monotonic() + timeout_s
     while not (value := check()):
         assert time.monotonic() < deadline
@@ -109,19 +109,19 @@ def wait_for(check: Callable[[], object], *buses: Bus, timeout_s: float = 20.0) 
 
 
 def take(bus: Bus) -> list[bytes]:
-    """The frames that have come."""
+    """Return the frames received so far."""
     return bus.receive(100, bus.poller.poll(0))
 
 
 def deliver(one: Bus, two: Bus, node: int, data: bytes, channel: int = DATA) -> bytes:
-    """Send once there is a connection, and wait until it has arrived."""
+    """Send `data` once connected, and return the first frame that the peer receives."""
     wait_for(lambda: one.send(node, channel, data), one, two)
     found: list[bytes] = []
     wait_for(lambda: found.extend(take(two)) or found, one, two)
     return found[0]
 
 
-def test_what_was_sent_last_has_a_moment_to_leave(plain: Nodes, monkeypatch) -> None:
+def test_close_lingers_to_flush_last_frames(plain: Nodes, monkeypatch) -> None:
     one, _ = plain.pair()
     close, moments = zmq.Socket.close, []
 
@@ -136,7 +136,7 @@ def test_what_was_sent_last_has_a_moment_to_leave(plain: Nodes, monkeypatch) -> 
     assert moments == [GOODBYE_MS] * 2
 
 
-def test_frames_get_across(nodes: Nodes) -> None:
+def test_frames_are_delivered_and_counted(nodes: Nodes) -> None:
     one, two = nodes.pair()
     assert deliver(two, one, 1, frame(2, b"")) == frame(2, b"")
     nodes.meet(one, 2)
@@ -152,16 +152,16 @@ def test_frames_get_across(nodes: Nodes) -> None:
     assert not two.tallies["impostors"]
 
 
-def test_what_is_left_in_a_socket_is_told_again(nodes: Nodes) -> None:
+def test_poll_reports_socket_with_unread_frames_again(nodes: Nodes) -> None:
     one, two = nodes.pair()
     assert all(one.send(2, DATA, frame(1)) for _ in range(5))
     for _ in range(5):
         wait_for(lambda: two.poller.poll(2) and has_message(two._routers[DATA]))
-        ready = two.poller.poll(60_000)  # nothing new comes that would wake it
+        ready = two.poller.poll(60_000)  # no new frame arrives to wake the poller
         assert two.receive(1, ready) == [frame(1)]
 
 
-def test_nobody_speaks_for_another_but_who_relays(nodes: Nodes) -> None:
+def test_frame_with_foreign_sender_is_accepted_only_if_relayed(nodes: Nodes) -> None:
     one, two = nodes.pair()
     assert deliver(one, two, 2, frame(3, hops=1)) == frame(3, hops=1)
     one.send(2, DATA, frame(3))
@@ -170,14 +170,14 @@ def test_nobody_speaks_for_another_but_who_relays(nodes: Nodes) -> None:
     assert take(two) == []
 
 
-def test_a_node_is_known_by_both_bytes_of_its_number(nodes: Nodes) -> None:
+def test_node_id_comparison_uses_both_bytes(nodes: Nodes) -> None:
     one, two = nodes.pair()
     two.set_peers({0x301: nodes.urls[1]}, {0x301: nodes.public[1]})
     assert one.send(2, DATA, frame(1))
     assert deliver(one, two, 2, frame(0x301)) == frame(0x301)
 
 
-def test_a_beat_is_read_before_the_data_that_waits(plain: Nodes) -> None:
+def test_heartbeat_is_read_before_queued_data(plain: Nodes) -> None:
     one, two = plain.pair()
     for channel in (DATA, BEAT):
         wait_for(partial(one.send, 2, channel, frame(1, b"%d" % channel)), one, two)
@@ -185,7 +185,7 @@ def test_a_beat_is_read_before_the_data_that_waits(plain: Nodes) -> None:
     assert two.receive(9, {*two._routers.values()}) == [frame(1, b"%d" % c) for c in (BEAT, DATA)]
 
 
-def test_no_connection_waits_for_as_long_as_tcp_would(plain: Nodes) -> None:
+def test_sockets_use_shorter_timeouts_than_tcp_defaults(plain: Nodes) -> None:
     one = plain.open(1)
     plain.meet(one, 2)
     dealer = one._dealers[2, BEAT]
@@ -199,10 +199,10 @@ def test_no_connection_waits_for_as_long_as_tcp_would(plain: Nodes) -> None:
     assert (dealer.routing_id, one._routers[DATA].backlog) == (b"1", 128)
 
 
-def test_a_node_that_was_taken_off_the_list_is_nobody(nodes: Nodes) -> None:
+def test_frames_from_removed_peer_are_rejected(nodes: Nodes) -> None:
     one, two = nodes.pair()
     nodes.meet(two)
-    for hops in (0, 1):  # nor does it relay what others say
+    for hops in (0, 1):  # relayed frames are rejected too
         one.send(2, DATA, frame(1, b"late", hops))
     wait_for(lambda: not take(two) and two.tallies["impostors"] == 2, two)
     nodes.meet(two, 1)
@@ -219,8 +219,8 @@ def test_a_node_that_has_moved_is_found_at_its_new_address(nodes: Nodes) -> None
 
 
 @pytest.mark.parametrize("is_missed", [True, False])
-def test_a_node_that_comes_back_is_heard(nodes: Nodes, is_missed: bool) -> None:
-    """Its connection of before may be open for long after a power cut."""
+def test_frames_from_restarted_node_are_received(nodes: Nodes, is_missed: bool) -> None:
+    """After a power failure the node's old connection may stay open for a long time."""
     one, _ = nodes.pair()
     if is_missed:
         one.close()
@@ -245,7 +245,7 @@ def test_nothing_goes_to_a_node_without_a_key(secured: Nodes) -> None:
     assert not one.send(3, DATA, frame(1))
 
 
-def test_a_node_is_not_deceived_about_its_peer(secured: Nodes) -> None:
+def test_peer_with_wrong_key_is_not_trusted(secured: Nodes) -> None:
     one, impostor = secured.open(1), secured.open(2, secret=secured.secret[3])
     secured.meet(one, 2)
     impostor.set_peers({1: secured.urls[1]}, {1: secured.public[1]})
@@ -253,9 +253,9 @@ def test_a_node_is_not_deceived_about_its_peer(secured: Nodes) -> None:
     assert not one.send(2, DATA, frame(1))
 
 
-def test_who_is_on_nobody_s_list_is_refused_and_told_so(nodes: Nodes) -> None:
+def test_unlisted_node_is_rejected_and_notified(nodes: Nodes) -> None:
     one, two = nodes.pair()
-    stranger = nodes.open(3)  # with keys it has one, too
+    stranger = nodes.open(3)  # in secure mode it has a valid key pair
     nodes.meet(stranger, 1, 2)
     wait_for(lambda: len(stranger._closed_to_us) == 2, stranger, one, two)
     wait_for(lambda: two.tallies["refused_connections"], two)
@@ -266,7 +266,7 @@ def test_who_is_on_nobody_s_list_is_refused_and_told_so(nodes: Nodes) -> None:
     assert take(two) == []
 
 
-def test_of_many_who_are_refused_all_are_counted_and_some_named(plain: Nodes) -> None:
+def test_all_rejections_are_counted_but_few_addresses_kept(plain: Nodes) -> None:
     two = plain.open(2)
     with ExitStack() as opened:
         for _ in range(REFUSED_KEPT + 2):
@@ -275,7 +275,7 @@ def test_of_many_who_are_refused_all_are_counted_and_some_named(plain: Nodes) ->
     assert two.take_refused() == ["127.0.0.3"] * REFUSED_KEPT
 
 
-def test_who_was_refused_gets_in_when_the_list_has_it(nodes: Nodes) -> None:
+def test_rejected_node_connects_once_listed(nodes: Nodes) -> None:
     one, two = nodes.open(1), nodes.open(2)
     nodes.meet(one, 2)
     wait_for(lambda: one.send(2, DATA, frame(1)) or two.tallies["refused_connections"], one, two)
@@ -286,7 +286,7 @@ def test_who_was_refused_gets_in_when_the_list_has_it(nodes: Nodes) -> None:
     assert deliver(one, two, 2, frame(1)) == frame(1)
 
 
-def test_a_connection_that_was_given_up_is_mended(secured: Nodes) -> None:
+def test_abandoned_connection_is_reestablished(secured: Nodes) -> None:
     one, plain = secured.open(1), Bus(2, secured.urls[2], None)
     secured.meet(one, 2)
     wait_for(lambda: one.send(2, DATA, frame(1)) or plain.tallies["refused_connections"], plain)
@@ -300,7 +300,7 @@ def test_a_connection_that_was_given_up_is_mended(secured: Nodes) -> None:
     assert deliver(one, two, 2, frame(1)) == frame(1)
 
 
-def test_no_plaintext_where_there_are_keys(secured: Nodes) -> None:
+def test_plaintext_is_rejected_when_keys_are_configured(secured: Nodes) -> None:
     _, two = secured.pair()
     with intruder(secured, "127.0.0.1") as raw:
         raw.sendall(GREETING + READY)
@@ -335,7 +335,7 @@ def hear(raw: socket.socket, said: bytearray) -> None:
         GREETING + READY + b"\x02" + struct.pack(">Q", bounds.FRAME_BYTES + 1) + b"x" * 70_000,
     ],
 )
-def test_bytes_of_an_intruder_change_nothing(plain: Nodes, data: bytes) -> None:
+def test_garbage_bytes_do_not_disturb_bus(plain: Nodes, data: bytes) -> None:
     one, two = plain.pair()
     with intruder(plain, "127.0.0.1") as raw:
         with suppress(OSError):
@@ -346,7 +346,7 @@ def test_bytes_of_an_intruder_change_nothing(plain: Nodes, data: bytes) -> None:
     assert deliver(one, two, 2, frame(1, b"as ever")) == frame(1, b"as ever")
 
 
-def test_what_is_no_message_of_ours_is_counted(plain: Nodes) -> None:
+def test_malformed_frames_are_counted(plain: Nodes) -> None:
     _, two = plain.pair()
     with intruder(plain, "127.0.0.1") as raw:
         raw.sendall(GREETING + READY)
@@ -357,23 +357,23 @@ def test_what_is_no_message_of_ours_is_counted(plain: Nodes) -> None:
         assert wait_for(lambda: take(two) or two.tallies["bad_frames"] == 2, two) is True
 
 
-def test_a_peer_that_does_not_read_costs_what_its_queue_holds(nodes: Nodes) -> None:
+def test_memory_for_stalled_peer_is_limited_to_its_queue(nodes: Nodes) -> None:
     one, two = nodes.pair()
     before = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
     data = frame(1, bytes(bounds.BATCH_BYTES))
-    for _ in range(5_000):  # 300 MB, if anybody kept them
+    for _ in range(5_000):  # 300 MB if all were queued
         one.send(2, DATA, data)
     assert one.tallies["dropped_frames"] > 4_000
     assert resource.getrusage(resource.RUSAGE_SELF).ru_maxrss - before < 80_000
     assert take(two), "and it goes on where it was"
 
 
-def test_what_a_busy_second_adds_to_the_history_does_not_push_out_a_change(nodes: Nodes) -> None:
+def test_burst_of_history_frames_fits_in_send_queue(nodes: Nodes) -> None:
     one, _ = nodes.pair()
     assert all(one.send(2, DATA, frame(1, bytes(300))) for _ in range(300))
 
 
-def test_nobody_there_costs_nothing(nodes: Nodes) -> None:
+def test_frames_to_absent_peer_are_dropped_and_counted(nodes: Nodes) -> None:
     one = nodes.open(1)
     nodes.meet(one, 2)
     assert not one.send(2, DATA, frame(1))
@@ -389,7 +389,7 @@ def test_nobody_there_costs_nothing(nodes: Nodes) -> None:
     assert (one.tallies["dropped_beats"], one.tallies["sent"]) == (4, 0)
 
 
-def test_who_waits_leaves_the_processor_to_others() -> None:
+def test_poller_blocks_until_timeout() -> None:
     poller, rung = Poller(), os.eventfd(1)
     poller.register(rung)
     assert poller.poll(0) == {rung}
@@ -402,7 +402,7 @@ def test_who_waits_leaves_the_processor_to_others() -> None:
     assert time.monotonic() - began >= 0.02
 
 
-def test_an_address_that_is_taken_is_a_sentence(plain: Nodes) -> None:
+def test_address_in_use_raises_readable_error(plain: Nodes) -> None:
     plain.open(1)
     with pytest.raises(SipherdError, match="cannot be used: Address already in use"):
         Bus(7, plain.urls[1], None)
@@ -418,14 +418,14 @@ def test_an_address_that_is_taken_is_a_sentence(plain: Nodes) -> None:
         [b"id", b"1.0", b"1"],
     ],
 )
-def test_requests_that_are_none(request_: list[bytes]) -> None:
+def test_malformed_admission_requests_are_ignored(request_: list[bytes]) -> None:
     admission = AllowedPeers(secure=False)
     admission.set_peers({2: Endpoint("127.0.0.1", 1)}, {})
     assert admission.answer(request_) == ([], "")
 
 
 @pytest.mark.parametrize("shown", [[b"NULL"], [b"CURVE", z85.decode(b"x" * 40)]])
-def test_a_key_or_without_keys_an_address_speaks_for_all_nodes_that_have_it(shown) -> None:
+def test_shared_key_or_address_identifies_all_its_nodes(shown) -> None:
     admission = AllowedPeers(secure=len(shown) > 1)
     urls = {2: Endpoint("127.0.0.1", 1), 3: Endpoint("127.0.0.1", 3)}
     admission.set_peers(urls, dict.fromkeys(urls, "x" * 40))
@@ -436,7 +436,7 @@ def test_a_key_or_without_keys_an_address_speaks_for_all_nodes_that_have_it(show
     assert admission.nodes_of(reply[6]) == {2, 3}
 
 
-def test_without_keys_no_password_is_taken() -> None:
+def test_plain_mechanism_is_rejected_in_insecure_mode() -> None:
     admission = AllowedPeers(secure=False)
     admission.set_peers({2: Endpoint("127.0.0.1", 1)}, {})
     asked = [b"id", b"", b"1.0", b"1", b"", b"127.0.0.1", b"", b"PLAIN", b"user", b"password"]
@@ -450,7 +450,7 @@ def test_a_key_is_never_overwritten(tmp_path) -> None:
     assert public_key((tmp_path / "key").read_text()[:-1]) == public
 
 
-def test_a_key_of_another_size_is_no_key() -> None:
+def test_wrong_key_or_mechanism_is_rejected() -> None:
     admission = AllowedPeers(secure=True)
     admission.set_peers({2: Endpoint("127.0.0.1", 1)}, {2: "x" * 40})
     key = z85.decode(b"x" * 40)

@@ -1,4 +1,4 @@
-"""The timekeeper dies while it writes call detail records: each did is in the file exactly once."""
+"""Tests that each CDR is written exactly once even if the timekeeper crashes while writing."""
 
 from __future__ import annotations
 
@@ -32,11 +32,11 @@ from workers.timekeeper.dialogs import CdrFile, Lifetimes, dids_at_end
 
 NOW = 1_700_000_000
 DEATHS = 50
-ROUND = 20  # calls that end between two deaths
+ROUND = 20  # calls that end between two crashes
 
 
 class Place:
-    """A dialog table whose calls have all ended, and a file for their records."""
+    """Dialog table of ended calls, with a CDR file."""
 
     def __init__(self, folder: Path) -> None:
         self.table = DialogTable.create(str(folder / "dialogs"), 2_000, seed=7)
@@ -76,7 +76,10 @@ class Place:
         self.errors.append(event)
 
     def written(self) -> Counter[str]:
-        """The dids of all whole lines: half a one stays in a file renamed right after a death."""
+        """Count the dialog IDs of all complete CDR lines.
+
+        A partial line remains in a file that is rotated right after a crash.
+        """
         return Counter(
             did for path in self.path.parent.glob("cdr.jsonl*") for did in dids_at_end(path)
         )
@@ -93,7 +96,7 @@ def place(tmp_path: Path) -> Iterator[Place]:
 
 
 class DyingOs:
-    """The system as dialogs.py sees it: at the n-th call it takes part of a write, and kills."""
+    """Fake `os` module that kills the process at the n-th call, after a partial write."""
 
     def __init__(self, calls: int) -> None:
         self.calls = calls
@@ -116,7 +119,7 @@ class DyingOs:
             os.kill(os.getpid(), signal.SIGKILL)
 
 
-def test_every_did_is_written_once_whatever_is_killed(place):
+def test_each_cdr_is_written_once_despite_crashes(place):
     chance = random.Random(20)
     deaths = 0
     next_rename = 5
@@ -140,7 +143,7 @@ def test_every_did_is_written_once_whatever_is_killed(place):
             place.path.rename(place.path.with_name(f"cdr.jsonl.{deaths}"))
     heir = place.lifetimes()
     heir.sweep()
-    assert heir.sweep() == 0  # and not the count: a stripe is counted anew when it is next locked
+    assert heir.sweep() == 0  # not `count`, because a stripe is only recounted when next locked
     assert place.written() == Counter(place.all_dids())
     assert not place.errors
 
@@ -150,13 +153,13 @@ def test_a_full_disk_keeps_the_dialogs(place):
     place.path = Path("/dev/full")
     lifetimes = place.lifetimes()
     lifetimes.sweep()
-    lifetimes.sweep()  # not tried again at once
+    lifetimes.sweep()  # no immediate retry
     assert place.table.count == 3
     assert place.errors == ["call detail records wait"]
     assert place.slots.total(counters.CDR_FAILURES) == 1
 
 
-def test_what_has_room_again_is_written(place):
+def test_cdrs_are_written_once_file_becomes_writable(place):
     place.end_calls(3)
     place.path = place.path.parent / "not yet" / "cdr.jsonl"
     lifetimes = place.lifetimes()

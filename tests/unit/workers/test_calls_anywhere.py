@@ -1,4 +1,4 @@
-"""Three nodes carry one caller's calls, in any order and hearing of each other at any time."""
+"""Property test: three nodes handle one caller's calls and replicate in any order."""
 
 from __future__ import annotations
 
@@ -41,12 +41,12 @@ BEGINNING = [
 
 
 class Calls:
-    """What happens at one of the nodes."""
+    """Three-node cluster to which call events are applied."""
 
     def __init__(self, folder: Path) -> None:
         self.nodes = [Node(folder, number) for number in range(1, NODES + 1)]
         self.cseq = 1
-        self.written: set[str] = set()  # dids of calls whose record was written
+        self.written: set[str] = set()  # dialog IDs whose CDR was written
         self.answered: set[bytes] = set()
 
     def act(self, action: str, number: int, other: int) -> None:
@@ -61,7 +61,7 @@ class Calls:
         elif action in ("invite", "again"):
             self.cseq += action == "invite"
             sent = invite(cseq=self.cseq, branch=b"z9hG4bK%d" % self.cseq)
-            with suppress(Dispatched):  # it comes too late
+            with suppress(Dispatched):  # the INVITE arrived too late
                 dialog = node.tracker.create(sent, b"")
                 if dialog is not None:
                     dialog.join(b"all", b"", 0)
@@ -96,7 +96,7 @@ class Calls:
             found.requested(within(b"INFO", 40))
 
     def sweep(self, node: Node) -> None:
-        """What is ended is buried; whoever does it has written its record."""
+        """Sweep ended dialogs on `node` and note which CDRs have been written."""
         Sweep(node.tracker).sweep()
         for key, payload in node.table.scan(0, 1_000)[0]:
             record = decode(key, payload)
@@ -104,7 +104,7 @@ class Calls:
                 self.written.add(record.did)
 
     def settle(self) -> None:
-        """Everybody hears of everybody."""
+        """Replicate between all nodes until they converge."""
         for _ in range(2):
             for node in self.nodes:
                 for other in self.nodes:
@@ -113,7 +113,7 @@ class Calls:
 
 @settings(max_examples=150, deadline=None, derandomize=True)
 @given(st.integers(0, len(BEGINNING)), STEPS)
-def test_all_nodes_end_up_with_the_same(known, steps):
+def test_all_nodes_converge_on_same_dialogs(known, steps):
     with tempfile.TemporaryDirectory() as folder:
         calls = Calls(Path(folder))
         for first in BEGINNING[:known]:
@@ -127,7 +127,8 @@ def test_all_nodes_end_up_with_the_same(known, steps):
         for key, payload in views[0]:
             record = decode(key, payload)
             live += record.state != DialogState.DELETED and bool(record.profiles)
-            # what one node has put aside for a new call is by itself: others may go on with it
+            # a dialog that one node set aside for a new call is separate: other nodes may continue
+            # it
             if key == KEY:
                 assert record.did not in calls.written or record.flags & WRITTEN
                 assert record.did.encode() not in calls.answered or record.answered_ms

@@ -1,4 +1,4 @@
-"""Whom connections trust, and what their process sees to: certificates, bans and workers."""
+"""Tests for TLS trust, and for how the streams process tracks certificates, bans and workers."""
 
 from __future__ import annotations
 
@@ -42,14 +42,14 @@ from workers.tables.streams import TICKET_KEY_BYTES, StreamTables
 
 
 @pytest.mark.parametrize("verifies", [True, False])
-def test_a_server_proves_its_name_unless_the_file_says_otherwise(verifies):
+def test_server_name_is_verified_unless_disabled(verifies):
     made = TlsSettings() if verifies else TlsSettings(verify_servers=False)
     client, days_left = Certificates(made).client, Certificates(made).days_left
     wanted = ssl.CERT_REQUIRED if verifies else ssl.CERT_NONE
     assert (client.verify_mode, client.check_hostname, days_left) == (wanted, verifies, 0)
 
 
-def test_only_the_authorities_of_the_file_vouch(tmp_path):
+def test_only_configured_cas_are_trusted(tmp_path):
     ours, key = certificate(tmp_path, "sip.example.com")
     carriers, trunks = (certificate(tmp_path, name)[0] for name in ("carriers.ca", "trunks.ca"))
     given = {"certificate": ours, "key": key, "server_ca": carriers, "client_ca": trunks}
@@ -63,9 +63,7 @@ def test_only_the_authorities_of_the_file_vouch(tmp_path):
     assert made.server.verify_mode == ssl.CERT_OPTIONAL
 
 
-def test_a_renewed_certificate_is_shown_once_its_files_are_whole(
-    child, tmp_path, lines, monkeypatch
-):
+def test_renewed_certificate_is_used_once_files_are_complete(child, tmp_path, lines, monkeypatch):
     path, key = certificate(tmp_path, "sip.example.com", stem="shown")
     child.config = child.config.model_copy(update={"tls": TlsSettings(certificate=path, key=key)})
     listeners = [SimpleNamespace(transport=TLS)]
@@ -116,8 +114,10 @@ def test_a_renewed_certificate_is_shown_once_its_files_are_whole(
 
 
 @pytest.mark.parametrize("place", [0, 1])
-def test_a_process_serves_its_own_place_by_each_listener(child, tmp_path, monkeypatch, place):
-    done: list[object] = []  # to the process as a whole, which here is that of the tests
+def test_streams_process_serves_its_own_socket_of_each_listener(
+    child, tmp_path, monkeypatch, place
+):
+    done: list[object] = []  # process-wide changes, which would affect the test process
     monkeypatch.setattr("workers.system.memory.bound", done.append)
     monkeypatch.setattr("workers.streams.process.allow_descriptors", lambda: done.append("files"))
     monkeypatch.setattr(
@@ -152,7 +152,7 @@ def test_a_process_serves_its_own_place_by_each_listener(child, tmp_path, monkey
     assert counted.get(CERTIFICATE_DAYS_LEFT) == (0 if place else 29)
 
 
-def test_a_process_looks_at_bans_each_second_and_at_certificates_each_minute(child, monkeypatch):
+def test_bans_are_checked_each_second_and_certificates_each_minute(child, monkeypatch):
     def tick(events: list[int]) -> list[int]:
         loop.now += 0.5
         return [child.stop_fd] * (loop.now > 1_130)
@@ -172,7 +172,7 @@ def test_a_process_looks_at_bans_each_second_and_at_certificates_each_minute(chi
     assert Counter(done) == watched | {OPEN: 261, "rests 0.1": 260, "bans": 130, 1_060: 1, 1_120: 1}
 
 
-def test_each_certificate_is_watched_also_one_that_has_its_key_within(config, tmp_path):
+def test_all_certificate_files_are_watched_even_with_embedded_key(config, tmp_path):
     first, second = tmp_path / "first.pem", tmp_path / "second.pem"
     first.touch(), second.touch()
     tls = TlsSettings.model_validate({"certificate": first, "more": [{"certificate": second}]})
@@ -186,7 +186,7 @@ def test_each_certificate_is_watched_also_one_that_has_its_key_within(config, tm
         assert files_changed(config) != before, "we may read it from now on"
 
 
-def test_who_is_banned_while_the_ban_of_another_ends_is_hung_up_on(child):
+def test_new_ban_closes_connections_as_another_ban_expires(child):
     process: Any = StreamsProcess.__new__(StreamsProcess)
     with harness() as server, server.call(), server.call():
         process.child, process.loop = child, server.loop
@@ -198,14 +198,14 @@ def test_who_is_banned_while_the_ban_of_another_ends_is_hung_up_on(child):
             assert bool(server.loop.connections) == (host == "127.0.0.2")
 
 
-def test_a_worker_that_has_come_after_the_process_is_handed_its_messages(child):
+def test_worker_started_after_streams_process_receives_messages(child):
     inbox = Inbox.create(str(child.config.node.runtime_dir / inbox_file(5)), 65_536)
     child.tables.shards.spread([5])
     Delivery(child).give_back(b"BYE")
     assert [data for *_, data in inbox.pop(9)] == [UNSENT + b"BYE"]
 
 
-def test_each_worker_that_is_leaving_gets_the_calls_that_it_keeps_and_is_woken(child):
+def test_draining_workers_get_their_own_calls_and_are_woken(child):
     folder, places, inboxes = child.config.node.runtime_dir, (5, 6), []
     for place in places:
         inboxes.append(Inbox.create(str(folder / inbox_file(place)), 65_536))

@@ -1,4 +1,4 @@
-"""`decide`: how a child ended, and what is done about it. No process is needed for that."""
+"""Tests for `decide` (the restart policy) and the child runtime, without real processes."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ WAITS = [0.2, 0.4, 0.8, 1.6, 3.2, 6.4, 12.8, 25.6, 30.0, 30.0]
 
 
 def decisions(exit: Exit, where: Slot, times: list[float]) -> list[float | str]:
-    """After how many seconds it is replaced each time, or why the server is given up."""
+    """Return the restart delay in seconds, or the reason to give up, for an exit at each time."""
     found: list[float | str] = []
     for now in times:
         decision = decide(exit, where, False, now)
@@ -59,14 +59,15 @@ def decisions(exit: Exit, where: Slot, times: list[float]) -> list[float | str]:
 @pytest.mark.parametrize(
     ("exit", "where", "every_s", "done"),
     [
-        (KILLED, slot(), 0.1, [0] * 40),  # from outside: it says nothing about the next one
+        (KILLED, slot(), 0.1, [0] * 40),  # killed externally: does not predict another failure
         (TERMINATED, slot(), 0.1, [0] * 40),
         (KILLED, slot(up=False), 0.1, [0] * 20 + WAITS),
-        (KILLED, slot(hung=True), 0.1, [0] * 5 + WAITS),  # by us
+        (KILLED, slot(hung=True), 0.1, [0] * 5 + WAITS),  # killed by the supervisor
         (SEGV, slot(), 0.1, [0] * 5 + WAITS),
         (left(0), slot(), 0.1, [0] * 5 + WAITS),
         (SEGV, slot(), 2.0, [0] * 5 + WAITS),
-        (SEGV, slot(up=False), 9.0, [0, *WAITS]),  # for longer than a good while
+        # continues beyond the period that resets the backoff
+        (SEGV, slot(up=False), 9.0, [0, *WAITS]),
         (SEGV, slot(), 2.5, [0] * 20),  # five in ten seconds
         (left(ExitCode.BOOT_FAILED), slot(up=False), 0.1, [0, *WAITS]),
         (SEGV, slot(up=False, hung=True), 0.1, [0, *WAITS]),
@@ -88,20 +89,20 @@ def decisions(exit: Exit, where: Slot, times: list[float]) -> list[float | str]:
         ),
     ],
 )
-def test_who_ends_often_waits_longer_and_longer(exit, where, every_s, done):
+def test_repeated_exits_increase_restart_delay(exit, where, every_s, done):
     assert decisions(exit, where, [n * every_s for n in range(len(done))]) == done
     assert decide(exit, where, True, 0.0) == Expected()
 
 
 @pytest.mark.parametrize(("pause", "wait"), [(39, 12.8), (41, 0.2)])
-def test_a_good_while_forgives(pause, wait):
-    """Six more crashes, after a pause that is longer than the longest wait, or not."""
+def test_long_pause_resets_restart_backoff(pause, wait):
+    """Six more crashes follow a pause that is either long enough for a reset or not."""
     where = slot()
     decisions(SEGV, where, [n / 10 for n in range(6)])
     assert decisions(SEGV, where, [0.5 + pause + n / 10 for n in range(6)])[-1] == wait
 
 
-def test_who_has_failed_since_it_was_started_and_waits_is_failing():
+def test_slot_is_failing_while_awaiting_restart_after_failure():
     where, found = slot(), []
     where.started_at, where.respawn_at = 10.0, 20.0
     for failed_at in (None, 5.0, 11.0):
@@ -111,7 +112,7 @@ def test_who_has_failed_since_it_was_started_and_waits_is_failing():
     assert (found, where.is_failing) == ([False, False, True], False)
 
 
-def test_words():
+def test_exit_descriptions():
     assert str(KILLED) == "killed by SIGKILL"
     assert str(Exit(1, None, 99)) == "killed by signal 99"
     assert str(left(3)) == "exit status 3 (boot failed)"
@@ -125,12 +126,12 @@ def test_titles_count_from_one():
     assert ChildSpec("control", lambda child: 0).title(0) == "control"
 
 
-# -- What the supervisor owns: who has said that it is up -----------------------------------------
+# -- Supervisor resources: readiness reports ------------------------------------------------------
 
 
 @pytest.fixture
 def resources() -> Iterator[Resources]:
-    """Holdings of which there is only the pipe."""
+    """Yield supervisor resources that consist of the readiness pipe only."""
     made = Resources.__new__(Resources)
     made.ready = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
     made._arrivals, made._unread = bytearray(AT_ONCE), 0
@@ -140,7 +141,7 @@ def resources() -> Iterator[Resources]:
 
 
 class Short(set[int]):
-    """A set that there is no memory for, once."""
+    """Set whose first update raises MemoryError."""
 
     refused = False
 
@@ -152,7 +153,7 @@ class Short(set[int]):
 
 
 @pytest.mark.parametrize("count", [1, AT_ONCE // 4, 500])
-def test_all_that_have_said_so_are_up(resources, count):
+def test_all_children_that_reported_ready_are_up(resources, count):
     os.write(resources.ready[1], struct.pack(f"={count}i", *range(1, count + 1)))
     found: set[int] = set()
     resources.newly_up(found)
@@ -162,7 +163,7 @@ def test_all_that_have_said_so_are_up(resources, count):
     assert not found
 
 
-def test_who_could_not_be_noted_is_not_forgotten(resources):
+def test_readiness_report_survives_memory_error(resources):
     os.write(resources.ready[1], struct.pack("=2i", 7, 8))
     found = Short()
     with pytest.raises(MemoryError):
@@ -173,7 +174,7 @@ def test_who_could_not_be_noted_is_not_forgotten(resources):
     assert found == {7, 8, 9}
 
 
-def test_signals_that_could_not_be_noted_are_not_forgotten(resources):
+def test_signals_survive_memory_error(resources):
     sent, bell = sorted(COMMANDS), os.eventfd(1)
     before, waiter, read = signal.pthread_sigmask(signal.SIG_BLOCK, sent), SupervisorWait(), []
     for number in sent:
@@ -209,7 +210,7 @@ UNEXPECTED = "unexpected error error=ValueError('x') trace=\"  File"
         (ValueError("x"), ExitCode.BOOT_FAILED, ExitCode.CRASHED, [UNEXPECTED]),
     ],
 )
-def test_what_a_child_says_by_its_exit_status(error, at_start, later, said, child, lines):
+def test_child_maps_errors_to_exit_status(error, at_start, later, said, child, lines):
     def fail(child: Child) -> int:
         raise error
 
@@ -222,7 +223,7 @@ def test_what_a_child_says_by_its_exit_status(error, at_start, later, said, chil
 
 
 @pytest.mark.parametrize("fails", [False, True])
-def test_it_goes_by_an_offer_once_that_holds_and_may_take_its_time(child: Child, lines, fails):
+def test_child_may_prepare_slowly_and_applies_revision_on_commit(child: Child, lines, fails):
     def prepare(candidate: Child) -> Commit | None:
         asked.append(candidate)
         if fails:
@@ -243,7 +244,7 @@ def test_it_goes_by_an_offer_once_that_holds_and_may_take_its_time(child: Child,
         assert (asked, asked[0].tables, taken) == ([asked[0]] * 2, child.tables, [b"new"])
 
 
-def test_what_has_come_to_hold_is_taken_though_the_next_offer_came_first(child: Child):
+def test_committed_revision_is_applied_even_after_next_offer(child: Child):
     board, found = child.board, []
     for script, holds in ((b"second", True), (b"third", False), (b"fourth", False)):
         board.put(ConfigRevision(child.config, script)), board.offer()
@@ -254,23 +255,23 @@ def test_what_has_come_to_hold_is_taken_though_the_next_offer_came_first(child: 
     assert (found, child.script) == ([(b"", 1), (b"second", 2), (b"second", 2)], b"second")
 
 
-def test_a_refused_offer_leaves_nothing_behind(child: Child):
+def test_rejected_revision_leaves_no_state(child: Child):
     board = child.board
     board.put(ConfigRevision(child.config, b"refused")), board.offer()
     child.beat()
     board.settle(holds=False)
-    RevisionFollower(board, 5)  # of one that is forked now
+    RevisionFollower(board, 5)  # a newly forked child
     assert board.active(5) == 1
     board.put(ConfigRevision(child.config, b"good")), board.offer(), board.settle(holds=True)
     child.pause()
     assert child.script == b"good"
-    heir = RevisionBoard(fd=board.fd)  # as the next program finds it
+    heir = RevisionBoard(fd=board.fd)  # as seen by the upgraded program
     assert (heir.offered, heir.settled, heir.holds, heir.active(SUPERVISOR_ROW)) == (3, 3, 3, 3)
 
 
-def test_of_a_long_trace_the_log_has_the_end(child, lines):
+def test_long_traceback_is_logged_from_its_end(child, lines):
     def fail(child: Child, depth: int = 40) -> int:
-        if depth % 2:  # two lines in turn, for Python folds what repeats
+        if depth % 2:  # alternate two lines, because Python collapses repeated frames
             return fail(child, depth - 1)
         return fail(child, depth - 1) if depth else int("the last line")
 
@@ -281,12 +282,13 @@ def test_of_a_long_trace_the_log_has_the_end(child, lines):
 def test_garbage_is_collected_again_after_a_module_was_loaded(tmp_path, monkeypatch):
     (tmp_path / "some_process.py").write_text("run = lambda child: 7")
     monkeypatch.syspath_prepend(tmp_path)
-    monkeypatch.setattr(gc, "freeze", int)  # it would hold all that the tests have made
+    # it would freeze all objects that the tests have created
+    monkeypatch.setattr(gc, "freeze", int)
     assert (ChildSpec("x", "some_process").load()(None), gc.isenabled()) == (7, True)
     del sys.modules["some_process"]
 
 
-def test_events_that_a_child_loses_are_in_its_statistics(child):
+def test_lost_events_are_counted(child):
     child.tables = dataclasses.replace(child.tables, events=Inbox.create(None, 4_096))
     made = Child(int, tables=child.tables, slot=3, board=child.board, log=child.log)
     for number in range(100):
@@ -295,7 +297,7 @@ def test_events_that_a_child_loses_are_in_its_statistics(child):
     assert child.tables.slots.counters(3).get(EVENTS_LOST) == lost > 0
 
 
-def test_a_child_that_the_system_refuses_its_share_says_so(log, lines):
+def test_child_logs_failure_to_acquire_resources(log, lines):
     def enter_child(*_: object) -> None:
         raise MemoryError
 
@@ -305,25 +307,25 @@ def test_a_child_that_the_system_refuses_its_share_says_so(log, lines):
     assert 'could not begin what="udp worker" reason="no memory"' in lines[-1]
 
 
-def test_a_sign_of_life_has_its_time(child: Child) -> None:
+def test_heartbeat_records_current_time(child: Child) -> None:
     child.slot, began = 3, monotonic_ms()
     child.beat()
     assert began <= child.tables.slots.row(3).heartbeat <= monotonic_ms()
 
 
-def test_editions_are_counted_from_that_of_the_start():
+def test_revisions_are_counted_from_initial_number():
     board = RevisionBoard(5)
     assert (board.offered, board.settled, board.holds) == (5, 5, 5)
     os.close(board.fd)
 
 
-def test_a_fork_that_answers_a_question_says_nothing_for_its_parent(child: Child) -> None:
+def test_helper_fork_does_not_report_ready_for_parent(child: Child) -> None:
     child.step_aside()
     child.beat()
     assert not child.up
 
 
-def test_who_rests_is_not_taken_for_one_that_hangs(child: Child) -> None:
+def test_idle_wait_is_shorter_than_hang_timeout(child: Child) -> None:
     assert child.rest_s == 2.0
     workers = child.config.workers.model_copy(update={"hang_seconds": 0.5})
     child.config = child.config.model_copy(update={"workers": workers})

@@ -1,6 +1,6 @@
-"""The command line; what its commands print stands in shell.txt.
+"""Tests for the command line. The expected output of its commands is in shell.txt.
 
-`.venv/bin/pytest tests/unit/workers/test_cli.py --rewrite` writes that anew.
+`.venv/bin/pytest tests/unit/workers/test_cli.py --rewrite` regenerates that file.
 """
 
 from __future__ import annotations
@@ -60,11 +60,11 @@ SECTIONS = sections(SHELL)
         (['["a:", "b:"]', "x=1"], [["a:", "b:"], "x=1"]),
     ],
 )
-def test_params(words, params):
+def test_parse_params(words, params):
     assert parse_params(words) == params
 
 
-def test_who_asks_a_server_loads_none_of_it():
+def test_client_commands_do_not_import_server_settings():
     asking = "import workers.cli, workers.control.client, workers.control.stop"
     code = f"{asking}, sys; print('workers.settings.sections' in sys.modules)"
     assert subprocess.check_output([sys.executable, "-c", code], text=True) == "False\n"
@@ -74,7 +74,7 @@ def called(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, 
     monkeypatch.setattr("sys.argv", ["sipherd", *words])
     monkeypatch.setattr(
         "workers.cli.quick_commands.raise_priority", lambda: None
-    )  # it would stay so
+    )  # the raised priority would outlast the test
     with pytest.raises(SystemExit) as ended:
         cli.main()
     out, err = capsys.readouterr()
@@ -82,7 +82,7 @@ def called(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, 
 
 
 class Shell:
-    """Somebody types in a folder."""
+    """Simulated shell session in a directory."""
 
     def __init__(self, folder: Path, capsys: Any, monkeypatch: pytest.MonkeyPatch) -> None:
         self.folder, self.capsys, self.monkeypatch = folder, capsys, monkeypatch
@@ -98,7 +98,7 @@ class Shell:
         return ask(folder, method, params)
 
     def played(self, text: str) -> Iterator[str]:
-        """What is typed, with the answers."""
+        """Run the commands in `text` and yield each one followed by its output."""
         for line in text.splitlines():
             if not line.startswith("  "):
                 yield line
@@ -135,7 +135,7 @@ class Shell:
 
 
 @pytest.mark.parametrize(("title", "text"), SECTIONS, ids=[title for title, _ in SECTIONS])
-def test_what_commands_print(title, text, tmp_path, capsys, monkeypatch, request):
+def test_command_output_matches_transcript(title, text, tmp_path, capsys, monkeypatch, request):
     found = "\n".join(Shell(tmp_path, capsys, monkeypatch).played(text)).strip("\n")
     found = re.sub(
         r"\S{40,}$|(?<= = )\S{40,}", "KEY", found.replace(f"{tmp_path}/", "/"), flags=re.M
@@ -143,7 +143,7 @@ def test_what_commands_print(title, text, tmp_path, capsys, monkeypatch, request
     assert found == recorded(request, SHELL, title, text, found)
 
 
-def test_the_version(capsys, monkeypatch):
+def test_version_option_prints_version_and_directory(capsys, monkeypatch):
     status, out, err = called(capsys, monkeypatch, "--version")
     assert (status, out, err) == (0, f"sipherd {VERSION} in {FOLDER}\n", "")
 
@@ -164,7 +164,7 @@ def test_the_version(capsys, monkeypatch):
         ("ctl", "-c"),
     ],
 )
-def test_wrong_arguments_have_an_exit_status_of_their_own(words, capsys, monkeypatch):
+def test_invalid_arguments_exit_with_status_2(words, capsys, monkeypatch):
     status, out, err = called(capsys, monkeypatch, *words)
     assert (status, out) == (2, "")
     assert err
@@ -178,14 +178,14 @@ def test_wrong_arguments_have_an_exit_status_of_their_own(words, capsys, monkeyp
         (("help", "--any=3", "ps"), "help", ["--any=3", "ps"]),
     ],
 )
-def test_what_is_asked_may_look_like_options(words, method, params, monkeypatch, capsys):
+def test_ctl_parameters_may_look_like_options(words, method, params, monkeypatch, capsys):
     asked = []
     monkeypatch.setattr("workers.cli.quick_commands.ctl", lambda *given: asked.append(given) or 0)
     assert called(capsys, monkeypatch, "ctl", "--config=s.toml", *words)[0] == 0
     assert asked == [(Path("s.toml"), method, params)]
 
 
-def test_help_takes_no_server(tmp_path, capsys, monkeypatch):
+def test_ctl_help_works_without_server(tmp_path, capsys, monkeypatch):
     def said(*words: str) -> dict[str, str]:
         status, out, err = called(capsys, monkeypatch, "ctl", "-c", str(tmp_path / "no"), *words)
         assert (status, err) == (0, "")
@@ -197,7 +197,7 @@ def test_help_takes_no_server(tmp_path, capsys, monkeypatch):
     assert called(capsys, monkeypatch, "ctl", "help", "ps", "nope")[0] == ExitStatus.FAILED
 
 
-def test_help_at_a_terminal():
+def test_help_is_wrapped_for_terminal():
     texts = {"ps": "List the processes.", "uptime": "Say since when " + "the server runs " * 3}
     assert list(paragraphs(texts, 40)) == [
         "ps      List the processes.",
@@ -213,7 +213,7 @@ DUMP = {"Domains": [{"AORs": [{"AOR": "a", "Contacts": [PHONE]}]}]}
 
 
 @pytest.mark.parametrize(("columns", "width"), [(70, 70), (0, 80)])
-def test_a_terminal_gets_lines_of_its_width(columns, width, tmp_path, capsys, monkeypatch):
+def test_ctl_output_fits_terminal_width(columns, width, tmp_path, capsys, monkeypatch):
     def said(method: str, **answer: Any) -> Any:
         monkeypatch.setattr("workers.control.client.ask", lambda *_: answer)
         return called(capsys, monkeypatch, "ctl", "-c", str(tmp_path / "s.toml"), method)
@@ -234,7 +234,9 @@ def test_a_terminal_gets_lines_of_its_width(columns, width, tmp_path, capsys, mo
 
 
 @pytest.mark.parametrize(("encoding", "shown"), [("utf-8", "ë"), ("ascii", "\\u00eb")])
-def test_json_is_as_readable_as_the_output_allows(encoding, shown, tmp_path, capsys, monkeypatch):
+def test_json_output_escapes_only_what_encoding_requires(
+    encoding, shown, tmp_path, capsys, monkeypatch
+):
     (tmp_path / "s.toml").touch()
     answers = [{"result": ["ë\x9b"]}, {"error": {"message": "ë\x9b"}}]
     monkeypatch.setattr("workers.control.client.ask", lambda *_: answers.pop())
@@ -256,7 +258,7 @@ def test_json_is_as_readable_as_the_output_allows(encoding, shown, tmp_path, cap
         (KeyError(3), "KeyError(3)"),
     ],
 )
-def test_a_program_that_fails_to_take_over_lets_the_old_one_go_on(error, reason, monkeypatch):
+def test_failed_upgrade_falls_back_to_old_program(error, reason, monkeypatch):
     def fail(_: list[str]) -> None:
         raise error
 
@@ -267,7 +269,7 @@ def test_a_program_that_fails_to_take_over_lets_the_old_one_go_on(error, reason,
         cli.main()
     assert ended.value.code == reason
     if isinstance(error, SipherdError):
-        monkeypatch.setenv(TRIAL, "1")  # the old one has never stopped
+        monkeypatch.setenv(TRIAL, "1")  # in a trial run the old program is still running
         with pytest.raises(SystemExit) as ended:
             cli.main()
         assert ended.value.code == error.exit_status
@@ -282,7 +284,7 @@ def test_a_program_that_fails_to_take_over_lets_the_old_one_go_on(error, reason,
         (("keygen",), "Make a pair of keys for [cluster]."),
     ],
 )
-def test_help_shows_the_names_of_sections(words, about, capsys, monkeypatch):
+def test_help_keeps_bracketed_section_names(words, about, capsys, monkeypatch):
     monkeypatch.setenv("COLUMNS", "80")
     out = called(capsys, monkeypatch, *words, "--help")[1]
     assert about in out
@@ -290,15 +292,16 @@ def test_help_shows_the_names_of_sections(words, about, capsys, monkeypatch):
     assert ("key=value" in out) == ("ctl" in words), "also where a paragraph ends with it"
 
 
-def test_who_has_read_enough_gets_no_complaint(monkeypatch):
+def test_broken_pipe_on_stdout_is_silent(monkeypatch):
     reader, writer = os.pipe()
     os.close(reader)
     monkeypatch.setattr("sys.argv", ["sipherd", "--version"])
-    with open(writer, "w") as out, redirect_stdout(out):  # to close it writes what is left
+    # closing the file flushes the remaining output
+    with open(writer, "w") as out, redirect_stdout(out):
         cli.main()
 
 
-def test_a_watch_has_a_line_for_each_change(tmp_path, capsys, monkeypatch):
+def test_health_watch_prints_a_line_per_change(tmp_path, capsys, monkeypatch):
     def sleep(_: float) -> None:
         raise KeyboardInterrupt
 
@@ -309,20 +312,20 @@ def test_a_watch_has_a_line_for_each_change(tmp_path, capsys, monkeypatch):
 
 
 @pytest.mark.parametrize("status", HealthStatus)
-def test_health_ends_with_the_number_of_its_answer(status, tmp_path, capsys, monkeypatch):
+def test_health_exit_code_is_health_status(status, tmp_path, capsys, monkeypatch):
     (file := tmp_path / "s.toml").touch()
     monkeypatch.setattr("workers.control.health.look", lambda _: Health(status, "why"))
     assert called(capsys, monkeypatch, "health", "-c", str(file)) == (status, "why\n", "")
 
 
-def test_a_command_keeps_to_the_sources_while_not_all_is_compiled(capsys, monkeypatch):
+def test_cli_uses_plain_sources_unless_fully_compiled(capsys, monkeypatch):
     monkeypatch.setattr("workers.system.pure_python.is_compiled", lambda: False)
     monkeypatch.setattr(sys, "meta_path", [PathFinder, *sys.meta_path])
     monkeypatch.setattr(cli, "run_command", lambda _: print(type(sys.meta_path[0]).__name__))
     assert called(capsys, monkeypatch, "check") == (0, "PlainSources\n", "")
 
 
-def test_what_has_come_of_a_reload_is_said(tmp_path, capsys, monkeypatch):
+def test_reload_prints_outcome(tmp_path, capsys, monkeypatch):
     outcomes = [ReloadOutcome(1, 1, 2, "log.level,policy"), ReloadOutcome(refused=("A.", "B."))]
     monkeypatch.setattr("workers.control.reload.reload", lambda _: outcomes.pop(0))
     (file := tmp_path / "s.toml").touch()
@@ -332,7 +335,7 @@ def test_what_has_come_of_a_reload_is_said(tmp_path, capsys, monkeypatch):
     ]
 
 
-def test_who_takes_over_may_go_on_by_a_file_that_is_broken_meanwhile(tmp_path, monkeypatch):
+def test_upgrade_proceeds_despite_invalid_config_file(tmp_path, monkeypatch):
     monkeypatch.setenv(VARIABLE, "9")
     monkeypatch.setattr("workers.cli.start.run", sys.exit)
     monkeypatch.setattr("gc.disable", (steps := ["collect garbage"]).clear)
@@ -341,14 +344,14 @@ def test_who_takes_over_may_go_on_by_a_file_that_is_broken_meanwhile(tmp_path, m
     assert not steps, "what is loaded stays"
 
 
-def test_rows_are_not_typed_at_a_terminal(tmp_path, capsys, monkeypatch):
+def test_db_diff_does_not_read_rows_from_terminal(tmp_path, capsys, monkeypatch):
     monkeypatch.setattr("sys.stdin", SimpleNamespace(isatty=lambda: True))
     assert "ssh NODE" in called(capsys, monkeypatch, "db", "diff")[2]
     assert "/rows: " in called(capsys, monkeypatch, "db", "diff", str(tmp_path / "rows"))[2]
 
 
-def test_a_database_has_one_number_though_redis_stands_before_it(tmp_path, capsys, monkeypatch):
-    monkeypatch.setattr("workers.storage.setup.check", lambda url: [])  # it would ask Redis
+def test_database_numbering_is_consistent_when_redis_is_listed_first(tmp_path, capsys, monkeypatch):
+    monkeypatch.setattr("workers.storage.setup.check", lambda url: [])  # it would connect to Redis
     text = """a.toml: storage.urls = ["sqlite:///a.db"]
 $ sipherd db create -c a.toml
 $ sqlite3 a.db INSERT INTO dialplan (dpid, match_op, match_exp) VALUES (7, 1, '(0')
@@ -360,7 +363,7 @@ $ sipherd db check -c b.toml"""
     assert "db users -c b.toml\n$" in found
 
 
-def test_a_password_is_typed_twice_alike(monkeypatch, capsys):
+def test_password_prompt_repeats_until_entries_match(monkeypatch, capsys):
     typed = iter(["", "night", "nihgt", "night", "night"])
     monkeypatch.setattr("sys.stdin", SimpleNamespace(isatty=lambda: True))
     monkeypatch.setattr("getpass.getpass", lambda *_: next(typed))
@@ -370,7 +373,7 @@ def test_a_password_is_typed_twice_alike(monkeypatch, capsys):
 
 
 @pytest.mark.parametrize("errors", ["strict", "surrogateescape"])  # the latter in the C locale
-def test_a_password_is_the_first_line_with_its_blanks_in_utf_8(errors, monkeypatch):
+def test_piped_password_is_first_line_unstripped_in_utf_8(errors, monkeypatch):
     def asked(given: bytes) -> str:
         piped = io.TextIOWrapper(io.BytesIO(given), "utf-8", errors, newline="\n")
         monkeypatch.setattr("sys.stdin", piped)
@@ -385,7 +388,9 @@ def test_a_password_is_the_first_line_with_its_blanks_in_utf_8(errors, monkeypat
     ("key", "status", "said"),
     [(KeyboardInterrupt, 130, ""), (EOFError, 1, "sipherd: no password was given.\n")],
 )
-def test_who_gives_up_at_a_terminal_sees_no_trace(key, status, said, tmp_path, capsys, monkeypatch):
+def test_aborted_password_prompt_prints_no_traceback(
+    key, status, said, tmp_path, capsys, monkeypatch
+):
     def press() -> str:
         raise key
 
@@ -413,7 +418,7 @@ def test_who_gives_up_at_a_terminal_sees_no_trace(key, status, said, tmp_path, c
         ),
     ],
 )
-def test_what_the_system_refuses_is_a_sentence(error, said, capsys, monkeypatch):
+def test_os_error_is_printed_as_readable_message(error, said, capsys, monkeypatch):
     def load(path: Path) -> Any:
         raise error
 
@@ -435,16 +440,18 @@ def test_what_the_system_refuses_is_a_sentence(error, said, capsys, monkeypatch)
         ("=", "var"),
     ],
 )
-def test_ctl_finds_the_server_of_a_broken_file(text, folder, tmp_path, capsys, monkeypatch):
+def test_ctl_finds_control_socket_despite_invalid_config(
+    text, folder, tmp_path, capsys, monkeypatch
+):
     file = tmp_path / "s.toml"
     file.write_text(text)
-    monkeypatch.setattr("workers.control.client.AGAIN_S", -1)  # nobody may wait for it
+    monkeypatch.setattr("workers.control.client.AGAIN_S", -1)  # do not wait for the server
     status, _, err = called(capsys, monkeypatch, "ctl", "-c", str(file), "ps")
     assert status == ExitStatus.NOT_RUNNING
     assert err.startswith(f"sipherd: no server answers at {tmp_path}/{folder}/control.sock: ")
 
 
-def test_table_check_counts_what_an_operator_knows(tmp_path, capsys, monkeypatch):
+def test_table_check_reports_users_contacts_and_errors(tmp_path, capsys, monkeypatch):
     table = LocationTable.create(str(tmp_path / "location.table"), 100)
     for key, units in ((b"alice", 2), (b"bob", 1), (b"carol", NOBODY), (b"dave", NOBODY)):
         table.commit(key, 0, b"payload", 50, units)
@@ -465,7 +472,7 @@ def test_table_check_counts_what_an_operator_knows(tmp_path, capsys, monkeypatch
     assert (status, f": {len(faults)} faults; " in verdict, len(faults) > 3) == (1, True, True)
 
 
-def test_a_secret_key_is_for_its_owner_alone(tmp_path, capsys, monkeypatch):
+def test_keygen_writes_secret_key_with_mode_600(tmp_path, capsys, monkeypatch):
     file = tmp_path / "cluster.key"
     before = os.umask(0)
     try:
@@ -481,7 +488,7 @@ def test_a_secret_key_is_for_its_owner_alone(tmp_path, capsys, monkeypatch):
     assert again.splitlines()[1:] == out.splitlines()[1:]
 
 
-def test_check_says_that_a_certificate_ends_soon(tmp_path, capsys, monkeypatch):
+def test_check_warns_about_expiring_certificate(tmp_path, capsys, monkeypatch):
     path, key = certificate(tmp_path, "sip.example.com", days=5)
     file = tmp_path / "s.toml"
     file.write_text(f'[tls]\ncertificate = "{path}"\nkey = "{key}"\n')

@@ -1,4 +1,4 @@
-"""The section [cluster]: what it means when little is said, and a sentence for every mistake."""
+"""Tests for the [cluster] section: defaults and error messages."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ KEY = "D:)Q[IlAW!ahhC2ac:9*A}h:p?([4%wOTJ%JR%cs"
 OTHER_KEY = "rq:rM>}U?@Lns47E1%kR.o@n%FcmmsL/@{H8]yf7"
 
 
-def test_a_pair(tmp_path):
+def test_two_node_cluster_defaults(tmp_path):
     config = loaded(tmp_path, PAIR + 'tags = { vip = "backup", b = { address = "2001:DB8::9" } }\n')
     cluster = config.cluster
     assert cluster.is_used
@@ -38,7 +38,7 @@ def test_a_pair(tmp_path):
     assert not config.replicates("dialogs")
 
 
-def test_tables_that_are_shared(tmp_path):
+def test_provisioned_selects_shared_database_tables(tmp_path):
     config = loaded(tmp_path, PAIR + "provisioned = true\n")
     assert {"subscriber", "domain", "dispatcher"} < set(config.cluster.provisioned)
     assert config.uses_storage
@@ -46,22 +46,22 @@ def test_tables_that_are_shared(tmp_path):
     assert not loaded(tmp_path, PAIR + "provisioned = false").uses_storage
 
 
-def test_no_cluster_is_no_cluster(tmp_path):
+def test_cluster_is_off_by_default(tmp_path):
     config = loaded(tmp_path, "")
     assert not config.cluster.is_used
     assert config.cluster.clusters == ()
     assert not config.replicates("location")
 
 
-def test_what_is_on_is_kept_equal(tmp_path):
+def test_enabled_features_are_replicated(tmp_path):
     calls = PAIR + "[dialog]\nenabled = true\ndefault_timeout = 50_000\n"
     config = loaded(tmp_path, calls)
     contents = config.contents_of(config.cluster)
     shared = {"location", "dialogs", "subscriptions", "profiles", "limits", "destinations"}
     assert contents == shared
-    # A call may come back as long as it may last: its tombstone has to stay that long.
+    # A call can reappear for as long as it may last, so its tombstone must be kept that long.
     assert cluster_settings(config, config.cluster, (2,)).pace.longest_life_s == 50_000
-    config = loaded(tmp_path, calls + "[push]\nurl = 'http://h'")  # and so may an app that sleeps
+    config = loaded(tmp_path, calls + "[push]\nurl = 'http://h'")  # likewise a push binding
     assert cluster_settings(config, config.cluster, (2,)).pace.longest_life_s == 604_800
     shared = loaded(tmp_path, PAIR + '[storage]\nmode = "sql-only"\n')
     assert not shared.replicates("location")
@@ -81,13 +81,13 @@ def test_what_is_on_is_kept_equal(tmp_path):
         ("[flood]\nenabled = true", "tables"),
     ],
 )
-def test_what_is_switched_on_is_shared_by_itself(tmp_path, text, content):
+def test_enabling_feature_adds_it_to_cluster_contents(tmp_path, text, content):
     pair = PAIR + 'tags = { vip = "backup" }\n'
     assert not loaded(tmp_path, pair).replicates(content)
     assert loaded(tmp_path, pair + text).replicates(content)
 
 
-def test_times_arrive_in_milliseconds(tmp_path):
+def test_intervals_are_converted_to_milliseconds(tmp_path):
     given = """
     beat_ms = 100
     silence_ms = 900
@@ -134,10 +134,10 @@ def test_clusters_with_different_contents(tmp_path):
         (["profiles"], ["profiles"], [1, 2], 1),
     ],
 )
-def test_nodes_tell_each_other_how_many_calls_there_are_where_they_do_not_have_them(
+def test_call_counts_are_shared_only_where_dialogs_are_not_replicated(
     tmp_path, first, second, hearing, dividing
 ):
-    """Else each call would count twice, and half of a gateway's places stay empty."""
+    """Otherwise each call would count twice and half of a gateway's channels would stay unused."""
     further = f"[[cluster.further]]\nid = 2\ncontents = {second}\n{PEER}"
     text = f"{PAIR}contents = {first}\n{further}"
     config = loaded(tmp_path, f"{text}[dialog]\nenabled = true\n")
@@ -148,13 +148,13 @@ def test_nodes_tell_each_other_how_many_calls_there_are_where_they_do_not_have_t
     assert lives == [43_200 if "dialogs" in first else 7_200, 7_200]
 
 
-def test_nodes_of_the_first_version_hear_only_of_what_they_know():
+def test_first_version_nodes_receive_only_tables_they_know():
     assert {each.name for each in CONTENTS if each.table and each.table not in LATER} == {
         *("location", "dialogs", "destinations")
     }
 
 
-def test_keys(tmp_path):
+def test_key_file_and_peer_keys_are_loaded(tmp_path):
     (tmp_path / "key").write_text(KEY + "\n")
     (tmp_path / "key").chmod(0o600)
     keys = f'key_file = "key"\npeer_keys = {{ 2 = "{OTHER_KEY}" }}\n'
@@ -166,7 +166,7 @@ def test_keys(tmp_path):
     assert loaded(tmp_path, listed).cluster.peer_keys == {2: OTHER_KEY}, "of nodes in the table"
 
 
-def test_keys_that_do_not_fit(tmp_path):
+def test_inconsistent_keys_are_reported(tmp_path):
     keys = f'key_file = "key"\npeer_keys = {{ 3 = "{KEY}", 4 = "{KEY}" }}\n'
     text = PAIR.replace("insecure = true\n", keys)
     text += "[[cluster.further]]\nid = 2\ncontents = []\npeers.5 = 'tcp://127.0.0.5'"
@@ -187,7 +187,7 @@ def test_keys_that_do_not_fit(tmp_path):
         (0o600, "\xff", "holds no secret key"),
     ],
 )
-def test_key_files(tmp_path, mode, text, words):
+def test_invalid_key_file_is_rejected(tmp_path, mode, text, words):
     file = tmp_path / "key"
     file.write_text(text, encoding="latin-1")
     file.chmod(mode)
@@ -198,19 +198,19 @@ def test_key_files(tmp_path, mode, text, words):
     assert read_secret_key(file) == KEY
 
 
-def test_what_a_key_is():
+def test_is_key_validates_z85():
     assert is_key(KEY)
-    assert not is_key(KEY[:-5] + "#" * 5)  # more than 32 bits in five letters
+    assert not is_key(KEY[:-5] + "#" * 5)  # five characters that encode more than 32 bits
     assert not is_key(KEY[:-1] + " ")
     assert [is_key(last * 8) for last in ("%nSc0", "%nSc1")] == [True, False]
 
 
 @pytest.mark.parametrize("url", ["bin:10.0.0.1:5555", "bins://10.0.0.1", "tcp://10.0.0.1"])
-def test_the_urls_of_the_table(url):
+def test_cluster_url_schemes_are_accepted(url):
     assert str(parse_cluster_url(url)) == "10.0.0.1:5555"
 
 
-def test_a_sharing_tag_is_one_of_the_cluster(tmp_path):
+def test_sharing_tag_must_be_defined_in_cluster(tmp_path):
     good = PAIR + 'tags = { vip = "backup" }\n[dialog]\nsharing_tag = "vip"\n'
     assert loaded(tmp_path, good).dialog.sharing_tag == "vip"
     wrong = PAIR + '[dialog]\nsharing_tag = "vip"\n[location]\nsharing_tag = "other"\n'
@@ -222,7 +222,7 @@ def test_a_sharing_tag_is_one_of_the_cluster(tmp_path):
     assert mistakes(tmp_path, alone) == ['2: [dialog] sharing_tag: [cluster] tags has no "vip"']
 
 
-def test_who_has_a_tag_is_told_that_calls_have_none(tmp_path):
+def test_warns_when_cluster_has_tags_but_dialogs_have_none(tmp_path):
     tags, dialog = 'tags = { vip = "backup", b = "backup" }\n', "[dialog]\nenabled = true\n"
     (told,) = remarks(loaded(tmp_path, PAIR + tags + dialog))
     assert told.startswith('[dialog] has no sharing_tag, such as "vip": ')
@@ -231,7 +231,7 @@ def test_who_has_a_tag_is_told_that_calls_have_none(tmp_path):
 
 
 @pytest.mark.parametrize("wrong", ["seed = 3", 'contents = ["dialogs"]'])
-def test_a_mistake_in_the_last_of_several_clusters_has_its_own_line(tmp_path, wrong):
+def test_error_in_last_cluster_reports_correct_line(tmp_path, wrong):
     further = f'[[cluster.further]]\nid = 2\ncontents = ["limits"]\n{PEER}'
     text = f'{PAIR}contents = ["location"]\n{further}[[cluster.further]]\nid = 3\n{PEER}{wrong}\n'
     with pytest.raises(ConfigError, match=rf"toml:{len(text.splitlines())}: \[cluster"):

@@ -1,4 +1,4 @@
-"""What the clusterer does beside the clusters themselves: messages, orders, counters, the log."""
+"""Tests for the clusterer process: message forwarding, commands, counters and logging."""
 
 from __future__ import annotations
 
@@ -85,7 +85,7 @@ def config(config: Config) -> Config:
 
 
 class Clusterer:
-    """Node 7 in two clusters, of which both have node 2, and one has node 3."""
+    """Clusterer of node 7, which is in two clusters: both contain node 2, one also node 3."""
 
     def __init__(self, child: Any) -> None:
         self.child = child
@@ -115,11 +115,11 @@ class Clusterer:
 
     @property
     def nodes(self) -> dict[int, set[int]]:
-        """Who takes part, by cluster."""
+        """Peer node IDs, by cluster."""
         return {number: set(each.links) for number, each in self.topology.clusters.items()}
 
     def sent(self, kind: FrameKind) -> list[tuple[int, bytes]]:
-        """What leaves for whom."""
+        """Return the destination and body of each outgoing frame of this kind."""
         ready = [each for one in self.topology.clusters.values() for each in one.ready()]
         frames = [decode(data) for _, _, data in ready]
         return sorted((frame.destination, frame.body) for frame in frames if frame.kind == kind)
@@ -147,14 +147,14 @@ def clusterer(child: Any) -> Clusterer:
         (0x102, (2,), []),
     ],
 )
-def test_rows_reach_whom_they_are_for_once(to, reached, told, clusterer):
+def test_rows_are_sent_once_to_each_recipient(to, reached, told, clusterer):
     clusterer.reach(*reached, over=reached[0])
     message = bytes((InternalMessage.ROWS,)) + to.to_bytes(2, "little") + b"rows"
     assert clusterer.rows.send(message)
     assert clusterer.sent(FrameKind.ROWS) == [(node, b"rows") for node in told]
 
 
-def test_events_wait_for_somebody_who_hears_them(clusterer, child, monkeypatch):
+def test_events_are_queued_until_peer_is_reachable(clusterer, child, monkeypatch):
     monkeypatch.setattr(messengers, "WAITING", 3)
     events = messengers.EventMessenger(clusterer.topology)
     clusterer.reach()
@@ -173,7 +173,7 @@ def test_events_wait_for_somebody_who_hears_them(clusterer, child, monkeypatch):
     assert child.tables.events.pop(9) == [(0, b"", 0, b"event")]
 
 
-def test_many_events_that_waited_leave_no_faster_than_a_socket_takes_them(clusterer):
+def test_queued_events_are_paced_to_socket_capacity(clusterer):
     events, told = clusterer.events, []
     clusterer.reach()
     for number in range(500):
@@ -189,7 +189,7 @@ def test_many_events_that_waited_leave_no_faster_than_a_socket_takes_them(cluste
     assert told == [*range(501)]
 
 
-def test_what_is_no_order_is_for_the_workers_of_other_nodes(clusterer):
+def test_non_command_messages_are_forwarded_to_peers(clusterer):
     clusterer.reach(2, 3)
     clusterer.orders.receive(bytes((COPY,)) + b"SIP/2.0 200 OK")
     assert clusterer.sent(FrameKind.COPY) == [(node, b"SIP/2.0 200 OK") for node in (2, 3)]
@@ -198,7 +198,7 @@ def test_what_is_no_order_is_for_the_workers_of_other_nodes(clusterer):
     assert clusterer.order("reload") == ""
 
 
-COUNTED = (  # by the bus, and by each cluster: what, and its statistic if that has another name
+COUNTED = (  # tallies of the bus and of each cluster, as name or name=statistic
     "sent=frames_sent sent_bytes=bytes_sent received=frames_received received_bytes=bytes_received "
     "dropped_frames=frames_dropped dropped_beats=beats_dropped bad_frames impostors "
     "refused_connections=connections_refused",
@@ -208,7 +208,7 @@ COUNTED = (  # by the bus, and by each cluster: what, and its statistic if that 
 )
 
 
-def test_each_counter_counts_each_thing_once(clusterer, child):
+def test_each_tally_is_added_to_its_statistic_once(clusterer, child):
     report, sums = ClusterReport(clusterer.topology, {}), Counter[int]()
     of_clusters = [(each.wire.tallies, COUNTED[1]) for each in clusterer.topology.clusters.values()]
     for now, more in enumerate((2, 0, 1)):
@@ -220,13 +220,13 @@ def test_each_counter_counts_each_thing_once(clusterer, child):
         assert {each: child.tables.slots.total(each) for each in sums} == sums
 
 
-def test_what_a_peer_sends_amiss_is_counted(clusterer, child):
+def test_invalid_peer_frames_are_counted(clusterer, child):
     cluster = clusterer.topology.clusters[2]
     cluster.step(b"no frame", 0, WALL)
     for kind, epoch, body in (
         (99, 5, b"of a later version"),
         (FrameKind.HELLO, 5, Hello(1, 0, 0, 0, (LOCATION,)).encode()),
-        (FrameKind.COUNTS, 4, CountsTold(()).encode()),  # said before its last start
+        (FrameKind.COUNTS, 4, CountsTold(()).encode()),  # sent before the peer's last restart
     ):
         for _ in range(2):
             cluster.step(encode(Frame(kind, 2, 2, 7, epoch, 1, body)), 0, WALL)
@@ -238,7 +238,7 @@ def test_what_a_peer_sends_amiss_is_counted(clusterer, child):
     assert [child.tables.slots.total(each) for each in amiss] == [1, 2, 2, 2]
 
 
-def test_who_is_refused_is_named_once_a_minute(clusterer, lines):
+def test_rejected_connections_are_logged_once_a_minute(clusterer, lines):
     report = ClusterReport(clusterer.topology, {})
     clusterer.refused = ["192.0.2.9", "192.0.2.8"]
     clusterer.bus.take_closed = lambda: {3}
@@ -251,7 +251,7 @@ def test_who_is_refused_is_named_once_a_minute(clusterer, lines):
     assert sum("this node is refused by=3" in line for line in lines) == 2
 
 
-def test_a_status_that_is_too_long_is_told_and_the_last_one_stays(clusterer, child, lines):
+def test_oversized_status_is_logged_and_previous_status_kept(clusterer, child, lines):
     for answers in ({"1": ""}, {"2": "x" * STATUS_BYTES}):
         ClusterReport(clusterer.topology, answers).tick(0, WALL + 5)
         page = orjson.loads(child.tables.cluster_status.read())
@@ -262,7 +262,7 @@ def test_a_status_that_is_too_long_is_told_and_the_last_one_stays(clusterer, chi
 
 
 @pytest.mark.parametrize("wanted", [False, True])
-def test_datagrams_and_rows_of_other_nodes_are_taken_where_the_settings_say_so(wanted, child):
+def test_peer_datagrams_and_rows_are_accepted_only_if_configured(wanted, child):
     given = {"anycast": wanted, "provisioned": ("domain",) * wanted}
     settings = child.config.cluster.model_copy(update=given)
     child.config = child.config.model_copy(update={"cluster": settings})
@@ -292,13 +292,13 @@ def test_datagrams_and_rows_of_other_nodes_are_taken_where_the_settings_say_so(w
         ("synchronize", {"table": DIALOGS}, "No cluster of this node has it in its contents"),
     ],
 )  # fmt: skip
-def test_an_order_that_makes_no_sense_changes_nothing(name, arguments, refusal, clusterer):
+def test_invalid_command_changes_nothing(name, arguments, refusal, clusterer):
     assert clusterer.order(name, **arguments) == refusal
     assert clusterer.topology.memory.standing == []
     assert clusterer.peers == [{2, 3}]
 
 
-def test_orders_hold_for_their_cluster_and_until_the_last_word(clusterer, child):
+def test_commands_apply_per_cluster_until_overridden(clusterer, child):
     assert clusterer.order("set_status", cluster=2, node=2, status=False) == ""
     assert (clusterer.nodes, clusterer.peers[-1]) == ({1: {2}, 2: {3}}, {2, 3})
     assert clusterer.order("set_status", cluster=2, node=3, status=False) == ""
@@ -330,9 +330,9 @@ def test_a_tag_becomes_active_in_its_cluster(clusterer, tag):
 
 
 @pytest.mark.parametrize("is_later", [False, True])
-def test_what_is_switched_off_is_shown_as_such(clusterer, child, is_later):
+def test_disabled_nodes_and_capabilities_are_shown_as_disabled(clusterer, child, is_later):
     one = clusterer.topology.clusters[1]
-    if is_later:  # than the first version, as some tables are
+    if is_later:  # some tables were added after the first version
         one.settings = replace(one.settings, tables=(), later=one.settings.tables)
     said = {"db_id": 4, "description": "office", "sip_addr": "sip:192.0.2.2"}
     clusterer.topology.nodes = [
@@ -377,14 +377,14 @@ def test_what_is_switched_off_is_shown_as_such(clusterer, child, is_later):
     assert following.compare_at == 99, "for what was left out meanwhile"
 
 
-def test_tables_are_compared_in_any_cluster_that_has_a_node_in_reach(clusterer):
+def test_synchronize_uses_any_cluster_with_reachable_node(clusterer):
     one, two = clusterer.topology.clusters.values()
     two.settings = one.settings
     two.links[3].following.state = LinkState.FOLLOWING
     assert clusterer.order("synchronize", table=LOCATION) == ""
 
 
-def test_orders_that_make_no_sense_any_more_keep_no_other_from_holding(clusterer):
+def test_obsolete_saved_commands_do_not_block_others(clusterer):
     clusterer.topology.memory.standing = [
         ("of a later version", {}),
         ("remove_node", {"cluster": 1, "node": 2, "of a later version": 1}),
@@ -395,13 +395,13 @@ def test_orders_that_make_no_sense_any_more_keep_no_other_from_holding(clusterer
     assert clusterer.nodes == {1: {2}, 2: {2}}
 
 
-def test_as_many_answers_are_kept_as_fit_on_the_page(clusterer):
+def test_command_results_are_limited_to_status_page_size(clusterer):
     for _ in range(ANSWERS + 3):
         clusterer.order("set_status", cluster=1, node=2, status=True)
     assert [*clusterer.orders.answers] == [str(each) for each in range(4, ANSWERS + 4)]
 
 
-def test_an_epoch_rises_although_the_clock_was_set_back_or_the_file_lost(child):
+def test_epoch_increases_despite_clock_rollback_or_lost_file(child):
     (child.config.node.runtime_dir / "cluster.new").write_bytes(b"left by a death" * 99)
     first = saved_state.recall(child, WALL)
     assert first.epoch == WALL
@@ -421,7 +421,7 @@ def test_an_epoch_rises_although_the_clock_was_set_back_or_the_file_lost(child):
         assert not found.reached
 
 
-def test_a_file_that_cannot_be_written_is_told_once(child, lines):
+def test_state_file_write_failure_is_logged_once(child, lines):
     memory = saved_state.recall(child, WALL)
     good, bad = memory.file, memory.file / "below a file"
     told = []
@@ -432,7 +432,7 @@ def test_a_file_that_cannot_be_written_is_told_once(child, lines):
     assert re.search(r'file=".*below a file" reason=.*Not a directory', lines[-1])
 
 
-def test_who_is_synced_is_so_after_a_restart(clusterer, child):
+def test_synced_state_survives_restart(clusterer, child):
     clusterer.topology.clusters[1].comparison.declare("an operator said so")
     clusterer.topology.clusters[1].links[2].following.state = LinkState.CATCHING_UP
     ClusterReport(clusterer.topology, {}).tick(0, WALL)
@@ -442,7 +442,7 @@ def test_who_is_synced_is_so_after_a_restart(clusterer, child):
     assert saved_state.recall(child, WALL).synced == [], "nor is who is so no longer"
 
 
-def test_each_event_of_a_cluster_has_its_level(clusterer, lines):
+def test_each_cluster_event_has_its_log_level(clusterer, lines):
     levels = {
         "error": ["node refused"],
         "warning": ["node down", "clock leads", "changes lost", "bad frame"],
@@ -458,7 +458,7 @@ def test_each_event_of_a_cluster_has_its_level(clusterer, lines):
     assert [(level, event) for _, level, _, event in found] == wanted
 
 
-def test_a_file_that_could_not_be_written_is_tried_again(clusterer):
+def test_failed_state_file_write_is_retried(clusterer):
     memory, report = clusterer.topology.memory, ClusterReport(clusterer.topology, {})
     memory.reached, good = [], memory.file
     memory.file = good / "below a file"
@@ -473,7 +473,7 @@ def test_a_file_that_could_not_be_written_is_tried_again(clusterer):
 
 
 @pytest.mark.parametrize("is_same", [True, False])
-def test_a_table_that_was_begun_anew_is_not_synced(is_same, child):
+def test_recreated_table_is_not_synced(is_same, child):
     before = saved_state.recall(child, WALL)
     before.synced = [1, "2"]
     before.tables = before.tables if is_same else [5]
@@ -486,7 +486,7 @@ def test_a_table_that_was_begun_anew_is_not_synced(is_same, child):
     assert [each.comparison.baseline for each in found] == [is_same, False]
 
 
-def test_nor_is_a_node_synced_that_has_lost_one_table_of_its_policy(child, tmp_path):
+def test_node_that_lost_a_policy_table_is_not_synced(child, tmp_path):
     child.config = child.config.model_copy(update={"tables": {"notes": None}})
     found = []
     for number, seed in enumerate((5, 5, 6)):
@@ -504,8 +504,8 @@ def test_nor_is_a_node_synced_that_has_lost_one_table_of_its_policy(child, tmp_p
     assert saved_state.tables_of(child) == [child.tables.location.seed], "those that are shared"
 
 
-def test_who_does_not_know_the_nodes_yet_does_not_forget_what_is_synced(clusterer):
-    """The database that names them may be away."""
+def test_synced_state_is_kept_while_node_list_is_unknown(clusterer):
+    """The database that lists the nodes may be unreachable."""
     memory = clusterer.topology.memory
     memory.synced = [1]
     clusterer.topology.clusters.clear()
@@ -513,7 +513,7 @@ def test_who_does_not_know_the_nodes_yet_does_not_forget_what_is_synced(clustere
     assert memory.synced == [1]
 
 
-def test_the_places_on_gateways_are_divided_in_one_cluster(child):
+def test_gateway_channels_are_divided_in_one_cluster_only(child):
     child.config = child.config.model_copy(update={"dialog": DialogSettings(enabled=True)})
     child.tables.profiles = ProfileTable.create(None, 16, 16)
     topology = Clusterer(child).topology
@@ -524,7 +524,7 @@ def test_the_places_on_gateways_are_divided_in_one_cluster(child):
     assert [each["name"] for each in shown["Capabilities"][-2:]] == [COUNTS[PROFILE], COUNTS[PIPE]]
 
 
-def test_the_first_gateway_can_be_resized_and_want_places_like_any(child):
+def test_first_gateway_reports_resized_limit_and_channel_demand(child):
     child.config = child.config.model_copy(update={"gateways": SETS})
     gateways = child.tables.gateways = GatewayTable.create(None, 1)
     places, found = GatewayPlaces(child, ProfileTable.create(None, 16, 16)), []
@@ -536,13 +536,13 @@ def test_the_first_gateway_can_be_resized_and_want_places_like_any(child):
     assert [(each.limit, each.wanted) for each in found] == [(30, 0), (20, 3), (20, 3), (20, 0)]
 
 
-def test_a_gateway_that_is_gone_or_unlimited_keeps_no_call_out(child, monkeypatch):
+def test_removed_or_unlimited_gateway_rejects_no_calls(child, monkeypatch):
     members = ProfileTable.create(None, 16, 1_000)
     child.config = child.config.model_copy(update={"gateways": SETS})
     places = GatewayPlaces(child, members)
     assert members.join(place_of(b"gone"), call_of(1), 7, 0, 1)
     assert places.allow(b"gone", 10 * MOST_PLACES) == 1
-    monkeypatch.setattr(Survey, "ROWS", 19)  # so it looks at 950 of 1,000 members
+    monkeypatch.setattr(Survey, "ROWS", 19)  # so one pass covers 950 of 1,000 members
     assert places.trunks(frozenset()) is None, "nobody knows yet which calls there are"
     trunks = places.trunks(frozenset())
     assert {name: each[:2] for name, each in trunks.items()} == {
@@ -551,7 +551,7 @@ def test_a_gateway_that_is_gone_or_unlimited_keeps_no_call_out(child, monkeypatc
     }
 
 
-def test_the_limits_of_all_gateways_are_those_of_the_last_reload(child):
+def test_gateway_limits_follow_last_reload(child):
     places, found = GatewayPlaces(child, ProfileTable.create(None, 16, 16)), []
     north, both = GatewayEntry("north", "sip:192.0.2.8", calls=30), "pstn=4;transcoding=2"
     apart = GatewayEntry("lb", "sip:192.0.2.9", resource=both)
@@ -563,7 +563,7 @@ def test_the_limits_of_all_gateways_are_those_of_the_last_reload(child):
 
 
 @pytest.mark.parametrize("is_full", [True, False])
-def test_a_call_that_cannot_be_given_its_place_now_gets_it_later(is_full):
+def test_gateway_channel_assignment_is_retried(is_full):
     members, north = ProfileTable.create(None, 16, 2), frozenset({b"north"})
     survey, place, placed = Survey(members, 7), place_of(b"north"), []
     survey.tick(frozenset(), frozenset(), 0.0)
@@ -591,7 +591,7 @@ def test_a_call_that_cannot_be_given_its_place_now_gets_it_later(is_full):
 
 
 @pytest.mark.parametrize("by_another_node", [False, True])
-def test_a_call_that_ends_gives_its_place_on_a_gateway_back(by_another_node, child, tmp_path):
+def test_ended_call_releases_gateway_channel(by_another_node, child, tmp_path):
     dialog = {"enabled": True, "profiles": ["caller"], "profiles_no_value": ["abroad"]}
     child.config = child.config.model_copy(update={"dialog": DialogSettings(**dialog)})
     calls = child.tables.dialogs = DialogTable.create(str(tmp_path / "calls"), 64)
@@ -618,7 +618,7 @@ def test_a_call_that_ends_gives_its_place_on_a_gateway_back(by_another_node, chi
     assert [members.size(key, 1) for key in keys] == [0, 0, 0, 0]
 
 
-def test_what_is_said_of_a_node_reaches_its_cluster(clusterer, child):
+def test_node_attributes_are_applied_to_cluster(clusterer, child):
     assert [each.settings.seed for each in clusterer.topology.clusters.values()] == [True, False]
     nodes = [
         node._replace(priority=99 - node.node, seed=True, no_ping_retries=6, db_id=1)
@@ -642,7 +642,7 @@ def test_what_is_said_of_a_node_reaches_its_cluster(clusterer, child):
         topology.set_nodes(nodes)
 
 
-def test_a_row_makes_a_seed_of_a_node_that_runs(clusterer):
+def test_database_row_makes_running_node_a_seed(clusterer):
     topology, cluster = clusterer.topology, clusterer.topology.clusters[2]
     told = []
     for now, seed in ((0, False), (9_000, False), (10_000, True)):
@@ -654,7 +654,7 @@ def test_a_row_makes_a_seed_of_a_node_that_runs(clusterer):
     assert told == [(False, False), (False, False), (True, True)]
 
 
-def test_a_node_that_is_lost_and_comes_back_is_remembered(clusterer, child):
+def test_node_loss_and_return_are_recorded_as_events(clusterer, child):
     report = ClusterReport(clusterer.topology, {})
     told = []
     for now, reached in enumerate([(2, 3), (2,), (2, 3), (2, 3), (2,), (2,), (3,), (3,)]):
@@ -677,8 +677,8 @@ def test_a_node_that_is_lost_and_comes_back_is_remembered(clusterer, child):
     ]
 
 
-def test_a_node_that_is_back_right_after_a_start_is_told(clusterer, child):
-    """But not those that a new node meets for the first time."""
+def test_node_returning_right_after_start_raises_event(clusterer, child):
+    """Peers that a new node reaches for the first time raise no event."""
     memory = clusterer.topology.memory
     for known, told in ((None, []), ([2], [b"node 3"])):
         memory.reached = known
@@ -692,14 +692,14 @@ def test_a_node_that_is_back_right_after_a_start_is_told(clusterer, child):
         assert saved_state.recall(child, WALL).reached == [2, 3]
 
 
-def test_a_new_node_remembers_all_that_it_has_met(clusterer, child):
+def test_new_node_saves_all_peers_it_has_reached(clusterer, child):
     report = ClusterReport(clusterer.topology, {})
     for node in (2, 3):
         clusterer.reach(node), report.tick(node, WALL)
     assert saved_state.recall(child, WALL).reached == [2, 3]
 
 
-def test_the_page_says_how_long_ago_a_node_was_heard(clusterer, child):
+def test_status_shows_time_since_last_peer_frame(clusterer, child):
     one = clusterer.topology.clusters[1]
     one.tick(0, WALL)
     beat = decode(one.ready()[0][2]).body
@@ -709,7 +709,7 @@ def test_the_page_says_how_long_ago_a_node_was_heard(clusterer, child):
     assert status["peers"][0]["heard_ms_ago"] == 300
 
 
-def test_a_node_without_a_key_is_told(child, lines):
+def test_peer_without_key_is_logged(child, lines):
     Clusterer(child)
     assert lines == [], "nobody needs one"
     cluster = child.config.cluster.model_copy(update={"insecure": False})
@@ -725,7 +725,7 @@ def test_a_node_without_a_key_is_told(child, lines):
     assert ["node=3" in line for line in lines] == [True]
 
 
-def test_a_node_that_is_removed_is_not_lost(clusterer, child):
+def test_removed_node_is_not_reported_as_lost(clusterer, child):
     report = ClusterReport(clusterer.topology, {})
     clusterer.reach(2, 3)
     report.tick(0, WALL), report.tick(SETTLING_MS, WALL)
@@ -735,7 +735,7 @@ def test_a_node_that_is_removed_is_not_lost(clusterer, child):
     assert saved_state.recall(child, WALL).reached == [2]
 
 
-def test_a_clusterer_that_is_slow_is_believed_and_one_that_hangs_is_not(clusterer, child):
+def test_status_of_slow_clusterer_is_used_but_not_of_hung_one(clusterer, child):
     report, now = ClusterReport(clusterer.topology, {}), time.time_ns() // 1_000_000
     commands = Commands(child)
     report.tick(0, now - 9_000)
@@ -752,15 +752,15 @@ def test_a_clusterer_that_is_slow_is_believed_and_one_that_hangs_is_not(clustere
             commands.call(name, {})
 
 
-def test_a_cluster_shares_only_the_tables_that_it_is_to(child):
+def test_cluster_shares_only_configured_tables(child):
     child.tables = replace(child.tables, subscriptions=child.tables.location)
     tables = {each.name: each.table for each in CONTENTS if each.table}
     found = {name: [*open_store(child, [name]).forms] for name in tables}
-    nothing = {"dialogs": [], "tables": []}  # no calls are tracked, and policies keep nothing
+    nothing = {"dialogs": [], "tables": []}  # dialog tracking is off and there are no policy tables
     assert found == {name: [table] for name, table in tables.items()} | nothing
 
 
-def test_all_tables_of_policies_are_compared(child, tmp_path):
+def test_all_policy_tables_are_compared(child, tmp_path):
     names = ("a", "b", "c")
     child.tables.scripts = {n: ScriptRecords.create(str(tmp_path / n), 64) for n in names}
     wanted = [b"%b\0%d" % (name.encode(), number) for name in names for number in range(9)]
@@ -783,7 +783,7 @@ def test_all_tables_of_policies_are_compared(child, tmp_path):
     scanned = [key for found in in_parts(store.scan, 1_000) for _, key, _ in found]
     assert scanned == [b"b\0key", b"c\0key"]
     for hidden, shown in (({SCRIPTS}, (LOCATION,)), (set(), (LOCATION, SCRIPTS))):
-        store.hide(hidden)  # while a node of an earlier version is in reach
+        store.hide(hidden)  # while a node of an earlier version is reachable
         assert store.tables == shown
     telling = ChangeEncoder(Digests(), store.forms, set())
     telling.begin(0)
@@ -792,7 +792,7 @@ def test_all_tables_of_policies_are_compared(child, tmp_path):
     assert (store.take(9, 0, telling), telling.count) == (3, 1)
 
 
-def test_a_reload_takes_the_nodes_of_the_file_and_leaves_those_of_the_database(child):
+def test_reload_applies_nodes_from_file_but_keeps_database_nodes(child):
     did: list[object] = []
     for is_of_database in (False, True):
         cluster = child.config.cluster.model_copy(update={"from_database": is_of_database})
@@ -821,7 +821,9 @@ def test_a_reload_takes_the_nodes_of_the_file_and_leaves_those_of_the_database(c
         ("dlg_cluster_sync", [], ("synchronize", DIALOGS)),
     ],
 )
-def test_each_command_orders_what_it_says(child, monkeypatch, command, params, order):
+def test_each_control_command_sends_matching_clusterer_order(
+    child, monkeypatch, command, params, order
+):
     monkeypatch.setattr(Clusters, "_order", lambda _, name, **given: (name, *given.values()))
     assert Commands(child).call(command, params) == order
 
@@ -829,7 +831,7 @@ def test_each_command_orders_what_it_says(child, monkeypatch, command, params, o
 @pytest.mark.parametrize(
     ("refusal", "code"), [("Node not found", 404), ("It is the only one", 500), ("", 0)]
 )
-def test_an_order_comes_back_with_what_the_clusterer_says(child, refusal, code):
+def test_control_command_returns_clusterer_result(child, refusal, code):
     def put(data: bytes) -> bool:
         answers = {str(orjson.loads(data[1:])["number"]): refusal}
         page = {"at": time.time_ns() // 1_000_000, "clusters": [], "answers": answers}
@@ -846,7 +848,7 @@ def test_an_order_comes_back_with_what_the_clusterer_says(child, refusal, code):
     assert refused.value.code == code
 
 
-def test_only_workers_are_waited_for_at_the_end(child):
+def test_shutdown_waits_only_for_workers(child):
     process: Any = SimpleNamespace(child=child)
     assert ClustererProcess._has_workers(process)
     child.tables.slots.release(3)
@@ -854,8 +856,8 @@ def test_only_workers_are_waited_for_at_the_end(child):
 
 
 @pytest.mark.parametrize("stay", [False, True])
-def test_what_workers_change_to_their_end_is_told_before_the_good_bye(stay, monkeypatch):
-    """Who leaves workers behind says so: they may still bring calls to gateways."""
+def test_final_worker_changes_are_replicated_before_leaving(stay, monkeypatch):
+    """A node whose workers still run says so, because they may still route calls to gateways."""
     if stay:
         monkeypatch.setattr("workers.clusterer.process.LAST_WORDS_S", 0.0)
     did: list[str] = []

@@ -1,4 +1,4 @@
-"""A whole clusterer in simulated time: when it does each thing, and how often it wakes."""
+"""Tests for the clusterer's event loop in simulated time: scheduling and wakeups."""
 
 from __future__ import annotations
 
@@ -76,7 +76,7 @@ def config(config: Config) -> Config:
 
 
 class Addresses(Kernel):
-    """That tells when they have changed."""
+    """Fake kernel address list that signals changes through an eventfd."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -92,7 +92,7 @@ class Addresses(Kernel):
 
 
 class World:
-    """All that a clusterer waits for: the time, what happens in it, and node 2. It is the bus."""
+    """Fake bus and environment of a clusterer: clock, scripted events and peer node 2."""
 
     def __init__(self, child: Child) -> None:
         self.child = child
@@ -110,7 +110,7 @@ class World:
         self.take_refused = self.take_closed = list
 
     def join(self, cluster: Cluster) -> None:
-        """Node 2 takes part in a cluster."""
+        """Create node 2 as a member of `cluster`."""
         self.store = MemoryStore(1_000)
         settings = replace(cluster.settings, node=2, peers=(7,), seed=False)
         self.peer = Cluster(settings, self.store, HybridClock(), 1)
@@ -123,7 +123,7 @@ class World:
         self._epoll.register(fd, events)
 
     def poll(self, wait_ms: int, is_nap: bool = False) -> set[Any]:
-        """Let time pass until something comes; nothing ends a nap."""
+        """Advance time until an event arrives; with `is_nap`, events do not end the wait."""
         until = self.now + wait_ms
         self.turns += 1
         self.look()
@@ -148,7 +148,7 @@ class World:
                 self.say(2, data)
 
     def look(self) -> None:
-        """What others see of the clusterer."""
+        """Record the clusterer's externally visible state if it has changed."""
         tables, tags = self.child.tables, self.peer.tags
         page = orjson.loads(tables.cluster_status.read())
         acts = [tag for tag in tags.names if tables.cluster.acts(tag.encode())]
@@ -274,14 +274,14 @@ set_peers 1, sign of life 496, admit 496, mend 43, close 1
 """
 
 
-def test_when_a_clusterer_does_what(world, child, lines):
+def test_clusterer_follows_expected_timeline(world, child, lines):
     process = ClustererProcess(child)
     world.join(process.clusters[CLUSTER])
     editor = Editor(child.tables.location, rules_of(child), HybridClock())
     pipes = child.tables.pipes
 
     def here(*users: int) -> None:
-        """Telephones register at a worker, which wakes those who follow changes."""
+        """Register phones at a local worker, which wakes the change ring's readers."""
         child.tables.changes.awake(READER_STORAGE)
         for user in users:
             aor, now_ms = b"%d@example.com" % user, WALL + world.now
@@ -289,7 +289,7 @@ def test_when_a_clusterer_does_what(world, child, lines):
         child.readers.wake()
 
     def there(*users: int) -> None:
-        """And at the other node, while the storage process of this one sleeps."""
+        """Register phones at the peer while the local storage process sleeps."""
         child.tables.changes.announce_sleep(READER_STORAGE, child.tables.changes.head)
         for user in users:
             one = binding.Binding(b"sip:b@h", b"c", 1)
@@ -334,8 +334,8 @@ def test_when_a_clusterer_does_what(world, child, lines):
 
 
 @pytest.mark.parametrize("of_database", [False, True])
-def test_how_a_clusterer_with_keys_begins(of_database, world, child, lines, tmp_path):
-    """With the nodes of its file less those that were removed, or with a question for them."""
+def test_secure_clusterer_startup(of_database, world, child, lines, tmp_path):
+    """It starts with the configured nodes minus removed ones, or queries the database."""
     keys = {"insecure": False, "key_file": tmp_path / "key", "peer_keys": {2: "x" * 40}}
     generate(keys["key_file"])
     with_cluster(child, **keys, tags={}, from_database=of_database)
@@ -361,7 +361,7 @@ def with_cluster(child: Child, **given: object) -> None:
 
 
 def nodes_in_the_database(child: Child, *nodes: int) -> None:
-    """A clusterer before this one has read them."""
+    """Save `nodes` as if a previous clusterer had read them from the database."""
     with_cluster(child, from_database=True)
     memory = recall(child, WALL)
     memory.nodes = [
@@ -371,7 +371,7 @@ def nodes_in_the_database(child: Child, *nodes: int) -> None:
     memory.write()
 
 
-def test_a_tag_outlives_a_clusterer_whose_nodes_are_in_the_database(world, child):
+def test_tag_survives_clusterer_restart_with_nodes_from_database(world, child):
     nodes_in_the_database(child, 2, 7)
     page, epoch = child.tables.cluster, WALL << 16 | 7
     page.set_tag(b"vip", epoch, True)
@@ -383,7 +383,7 @@ def test_a_tag_outlives_a_clusterer_whose_nodes_are_in_the_database(world, child
     assert (page.epoch(b"vip"), page.acts(b"vip")) == (epoch, True)
 
 
-def test_a_reload_leaves_the_nodes_that_the_database_names_meanwhile(world, child):
+def test_reload_keeps_nodes_loaded_from_database_meanwhile(world, child):
     nodes_in_the_database(child, 2, 7)
     process = ClustererProcess(child)
     with_cluster(child, peer_keys={2: "x" * 40})
@@ -393,7 +393,7 @@ def test_a_reload_leaves_the_nodes_that_the_database_names_meanwhile(world, chil
     assert ([*process.clusters[CLUSTER].links], process.topology.keys) == ([2], {2: "x" * 40})
 
 
-def test_profiles_that_are_switched_off_and_at_once_on_are_told_again(world, child):
+def test_profiles_are_resent_after_quick_disable_and_enable(world, child):
     child.config = child.config.model_copy(update={"dialog": DialogSettings(enabled=True)})
     with_cluster(child, contents=("profiles",))
     child.tables.dialogs = DialogTable.create(str(child.config.node.runtime_dir / "calls"), 64)
@@ -414,7 +414,7 @@ def test_profiles_that_are_switched_off_and_at_once_on_are_told_again(world, chi
     assert sizes == [3, 0], "what node 2 has said holds for ten seconds"
 
 
-def test_an_operator_who_has_the_nodes_read_is_answered_when_they_are_there(world, child):
+def test_reload_command_completes_once_nodes_are_loaded(world, child):
     nodes_in_the_database(child)
     process = ClustererProcess(child)
     assert process.poll_timeout() == 0
@@ -429,7 +429,7 @@ def test_an_operator_who_has_the_nodes_read_is_answered_when_they_are_there(worl
     assert [each.node for each in process.topology.nodes] == [2, 7]
 
 
-def test_without_its_supervisor_it_tells_the_last_changes_and_ends(world, child, lines, tmp_path):
+def test_supervisor_exit_replicates_last_changes_and_stops(world, child, lines, tmp_path):
     with_cluster(child, key_file=tmp_path / "none is needed")
     process = ClustererProcess(child)
     world.join(process.clusters[CLUSTER])
@@ -454,7 +454,7 @@ def test_without_its_supervisor_it_tells_the_last_changes_and_ends(world, child,
 
 
 class Paced:
-    """A clusterer at second 1, whose two clusters want their next look when the test says."""
+    """Clusterer at t = 1 s with two clusters whose next tick times are set by the test."""
 
     def __init__(self, world: World) -> None:
         further = MemberSettings.model_validate({"id": 2, "peers": {2: "tcp://127.0.0.2"}})
@@ -471,7 +471,7 @@ class Paced:
         self.turn()
 
     def turn(self, *ready: int, frames: int = 0) -> tuple[list[int], int]:
-        """When it has looked in one turn, and how long it sleeps then."""
+        """Run one loop iteration; return the times of its ticks and the next poll timeout."""
         self.looks, self.world.inbox = [], [ANSWER] * frames
         self.process.attend(ready)
         return self.looks[::2], self.process.poll_timeout()
@@ -490,13 +490,13 @@ def paced(world: World, monkeypatch: pytest.MonkeyPatch) -> Paced:
     [
         ((1_300, 1_100), 0, 100),
         ((1_100, 1_300), 0, 100),
-        ((9_000, 9_000), 0, 1_000),  # its sign of life is due
+        ((9_000, 9_000), 0, 1_000),  # its heartbeat is due
         ((1_002, 9_000), 499, 2),
-        ((9_000, 9_000), 501, 1),  # more than it takes at a time
+        ((9_000, 9_000), 501, 1),  # more than one batch
         ((9_000, 1_000), 501, 0),
     ],
 )
-def test_it_sleeps_until_the_first_cluster_wants_a_look(paced, wanted, pipes, wait):
+def test_sleeps_until_earliest_cluster_tick(paced, wanted, pipes, wait):
     paced.wanted = dict(zip(paced.wanted, wanted, strict=True))
     paced.clusters[0].counts.hear(2, 1, 1, [(PIPE, b"%d" % n, 1) for n in range(pipes)], 1_000)
     assert paced.turn(paced.process.wake_fd) == ([1_000], wait)
@@ -504,13 +504,13 @@ def test_it_sleeps_until_the_first_cluster_wants_a_look(paced, wanted, pipes, wa
 
 
 @pytest.mark.parametrize("by_frames", [False, True])
-def test_in_a_rush_it_looks_once_a_millisecond_but_for_what_cannot_wait(paced, by_frames):
+def test_under_load_ticks_once_per_millisecond_unless_urgent(paced, by_frames):
     process = paced.process
 
     def news() -> list[int]:
         if not by_frames:
             return paced.turn(process.wake_fd)[0]
-        paced.clusters[1].due = lambda: -1  # it has something to answer
+        paced.clusters[1].due = lambda: -1  # it has a reply to send
         return paced.turn(frames=1)[0]
 
     assert [news() for _ in range(6)] == [[1_000]] * 4 + [[]] * 2
@@ -522,7 +522,7 @@ def test_in_a_rush_it_looks_once_a_millisecond_but_for_what_cannot_wait(paced, b
     assert news() == [1_001]
 
 
-def test_a_change_that_one_cluster_has_not_read_waits_for_the_next_look_alone(paced):
+def test_unread_change_waits_only_for_next_tick(paced):
     process, waits = paced.process, []
     process.ring.note(LOCATION, b"somebody")
     for process.pacing.free_at in (990, 1_001):
@@ -532,7 +532,7 @@ def test_a_change_that_one_cluster_has_not_read_waits_for_the_next_look_alone(pa
     assert waits == [(0, 990), (1, 1_001)]
 
 
-def test_the_frames_of_all_clusters_leave(paced, world):
+def test_frames_of_all_clusters_are_sent(paced, world):
     world.send = lambda node, channel, data: paced.did.append(decode(data).cluster)
     for cluster in paced.clusters:
         cluster.leave()
@@ -540,21 +540,21 @@ def test_the_frames_of_all_clusters_leave(paced, world):
     assert paced.did == [CLUSTER, 2]
 
 
-def test_it_does_not_sleep_on_a_full_mailbox(paced):
+def test_does_not_sleep_while_mailbox_has_messages(paced):
     for _ in range(module.MESSAGES + 1):
         paced.process.mailbox.put(b"\xfe of a later version")
     assert [paced.turn()[1] for _ in range(2)] == [0, 1_000]
 
 
-def test_what_became_due_while_it_took_frames_is_done_in_that_turn(paced, world):
+def test_work_due_during_receive_runs_in_same_iteration(paced, world):
     mended: list[int] = []
     world.mend = mended.append
     world.receive = lambda *_: setattr(world, "now", 9_000) or []
     assert (paced.turn()[0], mended) == ([9_000], [9_000])
 
 
-def test_a_tag_of_a_node_that_is_away_is_looked_at_five_times_a_second(paced, world):
-    """However many frames come."""
+def test_tag_of_unreachable_node_is_checked_five_times_a_second(paced, world):
+    """The rate does not depend on how many frames arrive."""
     paced.clusters[0].tags.hear("vip", WALL << 16 | 2, 2, WALL)
     waits = []
     for world.now, frames in ((1_010, 1), (1_110, 1), (1_210, 0)):
@@ -573,9 +573,7 @@ def test_a_tag_of_a_node_that_is_away_is_looked_at_five_times_a_second(paced, wo
         ("", 299_999, False, 0, ["wait 0"]),
     ],
 )
-def test_after_much_work_others_have_the_processor(
-    paced, world, what, used_ns, is_waited_for, wanted, did
-):
+def test_yields_cpu_after_heavy_work(paced, world, what, used_ns, is_waited_for, wanted, did):
     process = paced.process
     process.due, module.time.thread_time_ns = wanted, lambda: used_ns
     for cluster, waits in zip(paced.clusters, (False, is_waited_for), strict=True):
@@ -586,7 +584,7 @@ def test_after_much_work_others_have_the_processor(
     assert (paced.did, process.is_calm) == (did, not what)
 
 
-def test_so_they_have_between_frames(paced):
+def test_yields_cpu_between_frames(paced):
     found = []
     for paced.process.works, frames in ((False, 1), (False, 2), (True, 1)):
         paced.did.clear(), paced.turn(frames=frames)

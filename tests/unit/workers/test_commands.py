@@ -1,4 +1,4 @@
-"""Management commands: parameters, results in OpenSIPS' shapes, refusals."""
+"""Tests for control commands: parameters, OpenSIPS-compatible results and errors."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ def refusal(commands: Commands, name: str, params: Any) -> tuple[int, str]:
     return caught.value.code, str(caught.value)
 
 
-def test_this_node_lets_a_contact_expire_that_was_added_here(commands, child):
+def test_ul_add_makes_this_node_the_contact_origin(commands, child):
     commands.call("ul_add", LEFT)
     payload, _ = child.tables.location.snapshot(b"alice@example.com")
     assert [each.origin for each in decode(payload)] == [7]
@@ -65,7 +65,7 @@ def test_this_node_lets_a_contact_expire_that_was_added_here(commands, child):
     ("name", "params"),
     [("ul_add", LEFT), ("ul_rm_contact", ADD), ("ul_rm", ["location", "alice"])],
 )
-def test_what_an_operator_does_to_a_phone_is_newer_than_what_nodes_knew(child, name, params):
+def test_binding_changed_by_command_gets_current_version(child, name, params):
     pair = {"bind": "tcp://127.0.0.1", "peers": {2: "tcp://127.0.0.2"}, "contents": ["location"]}
     child.config = child.config.model_copy(update={"cluster": ClusterSettings.model_validate(pair)})
     began_ms, phone = wall_ms(), Binding(ADD["contact"].encode())
@@ -78,7 +78,7 @@ def test_what_an_operator_does_to_a_phone_is_newer_than_what_nodes_knew(child, n
 
 
 @pytest.mark.parametrize("host", ["192.0.2.10", "[2001:db8::1]"])
-def test_without_domains_users_are_those_of_the_first_address(child, host):
+def test_default_domain_is_first_listen_address(child, host):
     node = with_one(child.config, "node", "domains", ())
     child.config = with_one(node, "listen", "udp", (parse_endpoint(f"{host}:5060"),))
     Commands(child).call("ul_add", {**LEFT, "aor": "alice"})
@@ -111,7 +111,7 @@ def test_without_domains_users_are_those_of_the_first_address(child, host):
         (list[str], {"a": 5}, ["a=5"]),
     ],
 )
-def test_a_parameter_has_the_type_that_its_command_declares(wanted, given, taken):
+def test_parameter_is_converted_to_declared_type(wanted, given, taken):
     def example(value: Any) -> Any:
         return value
 
@@ -120,7 +120,7 @@ def test_a_parameter_has_the_type_that_its_command_declares(wanted, given, taken
 
 
 @pytest.mark.parametrize("given", ["1,5", "nan", "inf", "", True, [1.5]])
-def test_what_is_no_number(given):
+def test_non_numeric_parameter_is_rejected(given):
     def example(value: float) -> float:
         return value
 
@@ -136,21 +136,21 @@ def test_the_drop_rate_is_that_of_the_strictest_pipe_in_percent(commands, child)
     assert commands.call("rl_list", ["calm"])["drop_rate"] == 5.0
 
 
-def test_a_damaged_phone_is_listed_without_contacts(commands, child):
+def test_corrupt_aor_is_listed_without_contacts(commands, child):
     child.tables.location.commit(b"a@example.com", 0, b"?", 2**31, 1)
     assert commands.call("ul_show_contact", ["location", "a"])["Contacts"] == []
     (domain,) = commands.call("ul_dump", [])["Domains"]
     assert domain["AORs"] == [{"AOR": "a@example.com", "Contacts": []}]
 
 
-def test_a_worker_that_begins_has_no_calls_to_wait_for(commands, child):
+def test_ps_shows_no_draining_calls_for_new_worker(commands, child):
     child.tables.slots.claim(FIRST_WORKER_ROW, 50, "udp worker 1", 1_001)
     child.tables.places.enter(0, 2, WorkerCommand.SERVE)
     worker = commands.call("ps", [])["Processes"][-1]
     assert (worker["Generation"], "Calls" in worker) == (2, False)
 
 
-def test_words_of_a_trace_have_up_to_256_characters(commands):
+def test_trace_parameters_are_limited_to_256_characters(commands):
     for size, named in ((256, "filter"), (257, "id")):
         assert f": {named} " in refusal(commands, "trace_start", ["x" * size, "page", "a=b"])[1]
     assert (
@@ -158,7 +158,7 @@ def test_words_of_a_trace_have_up_to_256_characters(commands):
     )
 
 
-def test_what_other_processes_have_not_said_yet_is_refused(commands, child):
+def test_commands_fail_until_process_has_published_status(commands, child):
     assert refusal(commands, "db_status", []) == (500, "No database is in use")
     page = child.tables.cluster_status = Page.create(None, 1 << 16)
     assert refusal(commands, "clusterer_list", []) == (500, "The clusterer does not answer")
@@ -166,7 +166,7 @@ def test_what_other_processes_have_not_said_yet_is_refused(commands, child):
     assert commands.call("clusterer_list_shtags", []) == [1, 2]
 
 
-def test_who_waits_for_another_process_does_not_spin(child):
+def test_waiting_for_another_process_does_not_spin(child):
     looks: list[int] = []
     assert CommandGroup(child)._await(lambda: looks.append(1), 0.004) is None
     assert len(looks) <= 1
@@ -180,8 +180,8 @@ def test_all_statistics_are_numbers(commands):
     assert len(groups) == len({*groups}), "those of a group stand together"
 
 
-def test_the_memory_of_each_process(commands):
-    """The supervisor's row is this process."""
+def test_pkmem_statistics_report_process_memory(commands):
+    """The supervisor's row refers to the test process."""
     mmap(-1, 1 << 26).close()
     found = commands.call("get_statistics", ["pkmem:"])
     total, used, reserved, most, free, pieces = (
@@ -200,8 +200,8 @@ def test_the_memory_of_each_process(commands):
     assert found.keys() < commands.call("get_statistics", ["all"]).keys()
 
 
-def test_a_process_that_has_just_ended_has_no_memory():
-    """Its number is still there, and whoever scrapes at that moment gets the other figures."""
+def test_exited_process_reports_no_memory():
+    """Its PID is still listed, and a scrape at that moment must return the other metrics."""
     pid = os.fork()
     if not pid:
         os._exit(0)
@@ -211,7 +211,7 @@ def test_a_process_that_has_just_ended_has_no_memory():
     assert private_memory(pid) == {}
 
 
-def test_slow_messages(commands, child):
+def test_slow_messages_is_derived_from_latency_histogram(commands, child):
     row = child.tables.slots.counters(3)
     for kind, step, count in ((0, 9, 1), (0, 10, 2), (4, 13, 4)):  # up to 0.1 s, 0.25 s, beyond 1 s
         row.add(measures.TAKEN + kind * measures.HISTOGRAM + step, count)
@@ -229,7 +229,7 @@ def test_every_command_has_help(commands):
     assert all(text.endswith(".") for text in every.values())
 
 
-def test_every_statistic_has_its_meaning(commands):
+def test_every_statistic_has_a_description(commands):
     meanings = commands.call("help", ["statistics"])
     assert all(text[-1:] in {".", "?"} and "\n" not in text for text in meanings.values())
     counted = {name for name in commands.call("list_statistics", []) if name[:6] != "pkmem:"}
@@ -248,17 +248,17 @@ status_report:status
 """
 
 
-def test_commands_have_the_names_of_opensips_4_as_well(commands):
+def test_opensips_4_command_names_are_supported(commands):
     names = commands.call("which", [])
     assert (set(OF_OPENSIPS_4.split()) <= set(names), names) == (True, sorted(names))
 
 
-def test_a_process_that_begins_later_logs_as_much_as_the_others(commands, child):
+def test_log_level_applies_to_processes_started_later(commands, child):
     commands.call("log_level", ["debug"])
     assert child.page.level(9) == 4
 
 
-def test_a_command_of_a_server_that_stops_waits_for_nothing(child, monkeypatch):
+def test_command_stops_waiting_when_server_shuts_down(child, monkeypatch):
     monkeypatch.setattr(Child, "beat", lambda _: child.tables.places.stop())
     looks: list[int] = []
     assert CommandGroup(child)._await(lambda: looks.append(1), 60.0) is None
@@ -305,7 +305,7 @@ def test_json_rpc(child):
     assert (len(orjson.loads(most)), most.count(b"\n")) == (control.BATCH, 1)
     assert answered(endpoint, b"\n") == b""
     for shape in (b"%b", b"[%b]"):
-        for name in (b"which", b"ul_dump"):  # the latter in a process of its own
+        for name in (b"which", b"ul_dump"):  # ul_dump runs in a forked process
             notification = b'{"jsonrpc":"2.0","method":"%b"}' % name
             assert answered(endpoint, shape % notification) == b""
     batch = answered(endpoint, orjson.dumps([REQUEST, 3, {"jsonrpc": "2.0", "method": "which"}]))
@@ -325,7 +325,7 @@ def test_after_a_reload_commands_know_the_new_domains(child):
     assert shown["AOR"] == "alice@example.com", "without passwords all domains are one"
 
 
-def test_who_follows_the_tables_is_woken_by_a_command(child):
+def test_command_wakes_change_ring_readers(child):
     reader, changes = os.eventfd(0, os.EFD_NONBLOCK), child.tables.changes
     child.readers = Readers(changes, [reader])
     assert changes.announce_sleep(0, changes.head)
@@ -334,13 +334,13 @@ def test_who_follows_the_tables_is_woken_by_a_command(child):
     os.close(reader)
 
 
-def test_a_batch_whose_answer_is_too_long(child, monkeypatch):
+def test_oversized_batch_response_is_an_error(child, monkeypatch):
     monkeypatch.setattr(control, "ANSWER_BYTES", 1_000)
     answer = orjson.loads(answered(ControlEndpoint(child), orjson.dumps([3] * 20)))
     assert answer["error"]["message"] == "Answer too long: ask one by one"
 
 
-def test_a_command_that_breaks_is_an_answer(child, lines):
+def test_exception_in_command_returns_json_rpc_error(child, lines):
     endpoint = ControlEndpoint(child)
     endpoint.commands._commands["ps"] = at_once(lambda: 1 / 0)
     answer = orjson.loads(answered(endpoint, b'{"jsonrpc":"2.0","id":"x","method":"ps"}'))
@@ -357,8 +357,8 @@ def asking(name: str, number: int) -> bytes:
     return orjson.dumps({"jsonrpc": "2.0", "method": name, "id": number})
 
 
-def test_what_grows_with_the_tables_is_answered_apart(commands):
-    """The others are asked often, by scripts and balancers, and look at one record at most."""
+def test_commands_that_scan_tables_run_in_a_fork(commands):
+    """The quick commands are polled by scripts and load balancers and read at most one record."""
     here = {name for name in commands._commands if commands.is_quick(name)}
     assert {"version", "uptime", "get_statistics", "ul_show_contact"} <= here
     for name in commands._commands.keys() & here:
@@ -368,14 +368,14 @@ def test_what_grows_with_the_tables_is_answered_apart(commands):
     assert not commands.is_quick("nope")
 
 
-def test_nobody_waits_for_a_command_that_takes_long(child, monkeypatch):
+def test_slow_command_does_not_block_others(child, monkeypatch):
     forks, fork = [], os.fork
     monkeypatch.setattr(os, "fork", lambda: forks.append(1) or fork())
     endpoint = ControlEndpoint(child)
     read, write = os.pipe()
 
     def wait() -> str:
-        child.beat()  # which is its parent's to do
+        child.beat()  # must do nothing in a fork: the parent sends the heartbeat
         return os.read(read, 10).decode()
 
     endpoint.commands._commands["wait"] = wait
@@ -399,7 +399,7 @@ def test_nobody_waits_for_a_command_that_takes_long(child, monkeypatch):
         os.close(fd)
 
 
-def test_a_fork_that_dies_says_nothing_wrong(child):
+def test_killed_fork_returns_internal_error(child):
     endpoint = ControlEndpoint(child)
     endpoint.commands._commands["die"] = lambda: os.kill(os.getpid(), signal.SIGKILL)
     answer = orjson.loads(answered(endpoint, asking("die", 1)))
@@ -411,7 +411,7 @@ def test_a_fork_that_dies_says_nothing_wrong(child):
     )
 
 
-def test_a_fork_that_cannot_be_watched_is_ended(child, monkeypatch):
+def test_fork_is_killed_if_pidfd_open_fails(child, monkeypatch):
     endpoint, pids = ControlEndpoint(child), []
     monkeypatch.setattr(os, "pidfd_open", lambda pid: pids.append(pid) or os.dup(-1))
     assert orjson.loads(answered(endpoint, asking("ul_dump", 1)))["error"]["code"] == -32_603
@@ -419,7 +419,7 @@ def test_a_fork_that_cannot_be_watched_is_ended(child, monkeypatch):
         os.waitpid(pids[0], os.WNOHANG)
 
 
-def test_a_fork_gives_way_to_others_and_leaves_nothing_behind(child, lines, monkeypatch):
+def test_fork_runs_niced_and_leaks_nothing(child, lines, monkeypatch):
     endpoint, descriptors = ControlEndpoint(child), os.listdir("/proc/self/fd")
     endpoint.commands._commands |= {
         "who": lambda: [os.getpid(), os.nice(0)],
@@ -443,9 +443,9 @@ def test_a_fork_gives_way_to_others_and_leaves_nothing_behind(child, lines, monk
     assert {*os.listdir("/proc/self/fd")} <= {*descriptors}
 
 
-def test_who_has_asked_when_the_process_is_to_end_is_answered(child, monkeypatch):
+def test_pending_command_is_answered_during_shutdown(child, monkeypatch):
     path = child.config.node.runtime_dir / "control.sock"
-    path.touch()  # of one that was killed
+    path.touch()  # stale socket of a killed process
     child.stop_fd, child.parent_fd, mask = os.eventfd(0), os.eventfd(0), os.umask(0o22)
 
     def beat(_: Child) -> None:
@@ -466,7 +466,7 @@ def test_who_has_asked_when_the_process_is_to_end_is_answered(child, monkeypatch
     os.close(child.stop_fd), os.close(child.parent_fd)
 
 
-def test_the_bell_brings_a_look_and_the_last_who_ask_by_http_get_answers(child, monkeypatch):
+def test_wakeup_triggers_heartbeat_and_last_http_requests_complete(child, monkeypatch):
     command = asking("ul_dump", 5)
     post = b"POST /mi HTTP/1.0\r\nContent-Length: %d\r\n\r\n%b" % (len(command), command)
     with ExitStack() as stack:
@@ -480,7 +480,7 @@ def test_the_bell_brings_a_look_and_the_last_who_ask_by_http_get_answers(child, 
         child.config = with_one(child.config, "metrics", "listen", parse_endpoint("127.0.0.1:9090"))
         child.config = with_one(child.config, "control", "http", parse_endpoint("127.0.0.1:8888"))
         child.stop_fd, child.parent_fd = os.eventfd(0), os.eventfd(0)
-        rung = [child.stop_fd, child.bell]  # by the second sign of life, and by the first
+        rung = [child.stop_fd, child.bell]  # signalled on the second and the first heartbeat
         monkeypatch.setattr(Child, "beat", lambda _: os.eventfd_write(rung.pop(), 1))
         monkeypatch.setattr(Child, "rest_s", 3_600.0)
         monkeypatch.setattr(control, "LAST_ANSWERS_S", 60.0)
@@ -490,7 +490,7 @@ def test_the_bell_brings_a_look_and_the_last_who_ask_by_http_get_answers(child, 
     os.close(child.stop_fd), os.close(child.parent_fd)
 
 
-def test_a_full_table_is_said_and_counted(child):
+def test_full_table_is_reported_and_counted(child):
     commands, endpoint = Commands(child), ControlEndpoint(child)
     for number in range(child.tables.location.capacity):
         commands.call("ul_add", {**ADD, "aor": f"u{number}@example.com", "expires": 600})
@@ -506,19 +506,19 @@ def test_a_full_table_is_said_and_counted(child):
         (["a"], ("a", 5, [])),
         (["a", "count=7"], ("a", 7, [])),
         (["a", "words=x=y", "count=7"], ("a", 7, ["x=y"])),
-        (["a", 7, ["x", "y"]], ("a", 7, ["x", "y"])),  # as programs give a list
-        (["a", "7", "who=x"], ("a", 7, ["who=x"])),  # the name of nothing
-        (["a", "7", "about=y"], ("a", 7, ["about=y"])),  # has a value already
+        (["a", 7, ["x", "y"]], ("a", 7, ["x", "y"])),  # a JSON list, as programs send it
+        (["a", "7", "who=x"], ("a", 7, ["who=x"])),  # `who` is not a parameter name
+        (["a", "7", "about=y"], ("a", 7, ["about=y"])),  # `about` already has a value
     ],
 )
-def test_the_last_values_may_say_their_names(params, taken):
+def test_trailing_parameters_may_be_given_by_name(params, taken):
     def example(about: str, count: int = 5, words: list[str] | None = None) -> tuple[Any, ...]:
         return about, count, words or []
 
     assert invoke(example, params) == taken
 
 
-def test_what_is_so_now_is_not_counted_from_zero_again(commands, child):
+def test_reset_statistics_keeps_gauges(commands, child):
     row = child.tables.slots.counters(3)
     row.set(counters.LOAD, 7)
     row.add(counters.TABLE_FULL, 5)
@@ -527,9 +527,10 @@ def test_what_is_so_now_is_not_counted_from_zero_again(commands, child):
     assert (slots.total(counters.LOAD), slots.total(counters.TABLE_FULL)) == (7, 0)
 
 
-def test_who_serves_scrapers_no_longer_ends_and_is_replaced(child, monkeypatch):
+def test_metrics_endpoint_failure_ends_control_process(child, monkeypatch):
     async def fail(_endpoint: object) -> None:
-        os.eventfd_write(child.stop_fd, 1)  # who overlooks it ends as well, but well
+        # if the failure is missed, exit cleanly instead of hanging
+        os.eventfd_write(child.stop_fd, 1)
         raise MemoryError
 
     monkeypatch.setattr(MetricsEndpoint, "serve", fail)

@@ -1,4 +1,4 @@
-"""The configuration: defaults, and a sentence with a line for every mistake."""
+"""Tests for the configuration file: defaults, and error messages with line numbers."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def loaded(tmp_path: Path, text: str) -> Config:
     return load(file)
 
 
-def test_an_empty_file_is_a_configuration(tmp_path, monkeypatch):
+def test_empty_file_gives_default_configuration(tmp_path, monkeypatch):
     config = loaded(tmp_path, "")
     assert config.listen.udp == (Endpoint("127.0.0.1", 5060),)
     listen = ListenSettings.model_validate({"tls": ["127.0.0.1"], "wss": ["127.0.0.1"]})
@@ -66,7 +66,7 @@ def test_an_empty_file_is_a_configuration(tmp_path, monkeypatch):
     assert runtime_dir(Path("s.toml")) == tmp_path / "var"
 
 
-def test_commands_look_where_the_server_runs_also_above_a_linked_folder(tmp_path):
+def test_runtime_dir_matches_server_when_config_dir_is_symlinked(tmp_path):
     (release := tmp_path / "releases" / "5").mkdir(parents=True)
     (release / "s.toml").write_text('[node]\nruntime_dir = "../var"')
     (tmp_path / "current").symlink_to(release)
@@ -74,7 +74,7 @@ def test_commands_look_where_the_server_runs_also_above_a_linked_folder(tmp_path
     assert runtime_dir(file) == load(file).node.runtime_dir == tmp_path / "var"
 
 
-def test_usual_ports_may_be_left_out(tmp_path):
+def test_default_ports_may_be_omitted(tmp_path):
     config = loaded(
         tmp_path,
         """
@@ -114,13 +114,13 @@ hep = "tcp:192.0.2.70"
         ),
     ],
 )
-def test_which_apps_can_be_woken(tmp_path, monkeypatch, given, reached):
+def test_supported_push_providers_follow_from_settings(tmp_path, monkeypatch, given, reached):
     monkeypatch.chdir(tmp_path)
     (tmp_path / "AuthKey_A.p8").touch()
     assert PushSettings.model_validate(given).reached == reached
 
 
-def test_the_names_of_the_design(tmp_path):
+def test_main_settings_are_parsed_and_normalized(tmp_path):
     (tmp_path / "routing.py").touch()
     config = loaded(
         tmp_path,
@@ -149,7 +149,7 @@ file = "../sip.log"
     assert config.log.file == tmp_path.parent / "sip.log"
 
 
-def test_all_mistakes_at_once_in_the_order_of_lines(tmp_path):
+def test_all_errors_are_reported_in_line_order(tmp_path):
     found = mistakes(
         tmp_path,
         """\
@@ -207,13 +207,13 @@ enabled = true
     ]
 
 
-def test_no_mistake_is_left_out_however_many_there_are(tmp_path):
+def test_number_of_reported_errors_is_not_limited(tmp_path):
     assert (
         len(mistakes(tmp_path, "".join(f"[tables.t{n}]\nseconds = -1\n" for n in range(30)))) == 30
     )
 
 
-def test_packages_that_are_missing_are_all_named():
+def test_all_missing_packages_are_named():
     said = extras.missing("redis", json="Json", nobody_has_this="One", nor_this="Two")
     assert said.startswith("needs the packages One and Two: ")
     assert extras.missing("redis", json="Json") == ""
@@ -351,14 +351,14 @@ def test_packages_that_are_missing_are_all_named():
         ),
     ],
 )
-def test_one_mistake(tmp_path, text, sentence):
+def test_error_message_for_invalid_setting(tmp_path, text, sentence):
     if text.endswith('"'):
         text += "\n"
     assert mistakes(tmp_path, text) == [sentence]
 
 
 @pytest.mark.parametrize("rest", ["id\u00a0= 1", "idd = 1", "domains = [", "domains = [\n'a b'\n]"])
-def test_no_letter_in_a_comment_ends_a_line(tmp_path, rest):
+def test_unicode_line_separators_do_not_shift_line_numbers(tmp_path, rest):
     plain, odd = (f'# a{x}b\n[node]\nruntime_dir = "r"\n{rest}\n' for x in ("", "\u2028\x85"))
     assert mistakes(tmp_path, plain) == mistakes(tmp_path, odd)
     (file := tmp_path / "odd.toml").write_text(odd)
@@ -378,7 +378,7 @@ def test_a_secret_is_never_shown(tmp_path):
         assert "hunter2" not in " ".join(mistakes(tmp_path, text.format("hunter2")))
 
 
-def test_a_runtime_folder_that_has_no_name(tmp_path):
+def test_runtime_dir_of_invalid_file(tmp_path):
     (file := tmp_path / "s.toml").write_text("[node]\nid = 1\nruntime_dir = 5")
     with pytest.raises(ConfigError, match=r"s.toml:3: \[node\] runtime_dir must be the name of"):
         runtime_dir(file)
@@ -386,14 +386,14 @@ def test_a_runtime_folder_that_has_no_name(tmp_path):
     assert runtime_dir(file) == tmp_path / "var", "what cannot be read counts as left out"
 
 
-def test_a_missing_file_is_a_sentence(tmp_path):
+def test_missing_file_gives_readable_error(tmp_path):
     with pytest.raises(ConfigError, match=r"missing\.toml: cannot be read: No such file"):
         load(tmp_path / "missing.toml")
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-32"])
 @pytest.mark.parametrize("end", ["\n", "\r\n", "\r"])
-def test_it_means_the_same_however_an_editor_saved_it(tmp_path, encoding, end):
+def test_encoding_and_line_endings_do_not_matter(tmp_path, encoding, end):
     file = tmp_path / "s.toml"
     text = '# Zürich\n[node]\nruntime_dir = "a/Zürich"\n[workers]\nudp = 3\n'
     file.write_bytes(text.replace("\n", end).encode(encoding))
@@ -401,7 +401,7 @@ def test_it_means_the_same_however_an_editor_saved_it(tmp_path, encoding, end):
     assert runtime_dir(file) == load(file).node.runtime_dir == tmp_path / "a" / "Zürich"
 
 
-def test_text_of_an_old_code_page_is_a_sentence(tmp_path):
+def test_latin_1_file_gives_readable_error(tmp_path):
     file = tmp_path / "s.toml"
     file.write_bytes("[node]\n# Zürich\n".encode("latin-1"))
     with pytest.raises(ConfigError) as caught:
@@ -413,19 +413,19 @@ def test_text_of_an_old_code_page_is_a_sentence(tmp_path):
     "text",
     ["::1", "[::1", "::1]:5060", "[1.2.3.4.5]", "1.2.3.4:", "1.2.3.4:0", "", "[fe80::1%lo]:5060"],
 )
-def test_what_is_no_endpoint(text):
+def test_invalid_endpoint_is_rejected(text):
     with pytest.raises(ValueError, match=r"address|port"):
         parse_endpoint(text)
 
 
-def test_an_installed_package_has_the_usual_policy_within_it(tmp_path):
+def test_installed_package_uses_bundled_default_policy(tmp_path):
     assert default_script(tmp_path / "workers") == tmp_path / "conf" / "routing.py"
     (within := tmp_path / "workers" / "conf" / "routing.py").parent.mkdir(parents=True)
     within.touch()
     assert default_script(tmp_path / "workers") == within
 
 
-def test_the_shipped_file_says_the_defaults():
+def test_shipped_config_matches_defaults():
     shipped = tomllib.loads((ROOT / "conf" / "sipherd.toml").read_text())
     defaults = Config()
     for name in ("listen", "workers", "location", "registrar", "limits", "log"):
@@ -438,7 +438,7 @@ def test_the_shipped_file_names_every_setting():
     for section, field in Config.model_fields.items():
         if section == "path":
             continue
-        if section in {"gateways", "tables"}:  # which have names
+        if section in {"gateways", "tables"}:  # these sections have named subsections
             assert f"[{section}." in text
             continue
         assert f"[{section}]" in text
@@ -473,7 +473,7 @@ def test_the_shipped_file_names_every_setting():
         ("[auth]\nenabled = true", "uses_storage", True),
     ],
 )
-def test_what_follows_from_several_settings(tmp_path, text, said, value):
+def test_derived_settings(tmp_path, text, said, value):
     assert getattr(loaded(tmp_path, text), said) == value
 
 
@@ -481,7 +481,7 @@ def test_what_follows_from_several_settings(tmp_path, text, said, value):
     "text",
     ["[push]\nurl = 'http://h/'", "[webhook]\nurl = 'http://h/'", "[lookups]\nenabled = true"],
 )
-def test_what_asks_web_servers_switches_their_process_on(tmp_path, monkeypatch, text):
+def test_http_features_enable_lookups_process(tmp_path, monkeypatch, text):
     file = tmp_path / "s.toml"
     file.write_text(f"\n{text}")
     assert "lookups" in [each.role for each in child_specs(load(file))]
@@ -493,7 +493,7 @@ def test_what_asks_web_servers_switches_their_process_on(tmp_path, monkeypatch, 
     assert f":2: {text.splitlines()[0]} {wanted}" in mistake
 
 
-def test_a_key_of_a_push_service_needs_its_packages(tmp_path, monkeypatch):
+def test_push_credentials_require_their_packages(tmp_path, monkeypatch):
     text = "[push]\ngoogle_account = '/dev/null'"
     for there, said in (
         ({"aiohttp"}, '2: [push] google_account "/dev/null" needs the packages httpx2 and PyJWT'),
@@ -503,16 +503,17 @@ def test_a_key_of_a_push_service_needs_its_packages(tmp_path, monkeypatch):
         assert [each.startswith(said) for each in mistakes(tmp_path, text)] == [True]
 
 
-def test_a_listener_that_others_know_by_another_address():
+def test_listener_with_advertised_address():
     listen = ListenSettings(udp=("10.0.0.5:5080=203.0.113.5", "[::1]:5070 = [2001:db8::5]:5060"))
     assert [str(each.advertised) for each in listen.udp] == [
         "203.0.113.5:5080",
         "[2001:db8::5]:5060",
     ]
-    assert listen.udp[0] == Endpoint("10.0.0.5", 5080)  # the same socket as without
+    # the same socket as without an advertised address
+    assert listen.udp[0] == Endpoint("10.0.0.5", 5080)
 
 
-def test_engines_and_gateways_are_written_as_people_have_them(tmp_path):
+def test_media_relays_and_gateways_accept_common_notations(tmp_path):
     written = (
         '["192.0.2.7", "udp:192.0.2.8:2224 = 01000", "2147483647 == udp:[2001:db8::7]:2223", '
         '"0==192.0.2.9"]'
@@ -531,7 +532,7 @@ def test_engines_and_gateways_are_written_as_people_have_them(tmp_path):
     assert (north.aor, north.contact_params) == ("SIPS:a@b", ";a")
 
 
-def test_the_slow_sources_serve_only_those_who_want_them(monkeypatch):
+def test_uncompiled_sources_require_opt_in(monkeypatch):
     monkeypatch.setattr(start, "is_compiled", lambda: False)
     monkeypatch.delenv(PURE, raising=False)
     with pytest.raises(SipherdError, match="compiled modules are missing"):
@@ -541,7 +542,7 @@ def test_the_slow_sources_serve_only_those_who_want_them(monkeypatch):
     start.refuse_uncompiled(Config())
 
 
-def test_a_tag_cannot_get_another_address_or_name_while_the_server_runs():
+def test_changing_tag_name_or_address_requires_restart():
     tags = (("vip", "192.0.2.1"), ("vip", "192.0.2.2"), ("other", "192.0.2.1"))
     old, *others = (
         Config.model_validate({"cluster": {"tags": {n: {"address": a}}}}) for n, a in tags
@@ -549,9 +550,10 @@ def test_a_tag_cannot_get_another_address_or_name_while_the_server_runs():
     for new in others:
         assert [each[:21] for each in moved(fixed(old), new)] == ["[cluster] tags cannot"]
     written = fixed(old)
-    written["cluster"]["tags"]["vip"]["later"] = 1  # which only another version knows
+    written["cluster"]["tags"]["vip"]["later"] = 1  # a field that only another version knows
     assert moved(written, old) == []
-    del written["cluster"]["tags"]["vip"]["address"], written["webhook"]  # as an earlier one
+    # as written by an earlier version
+    del written["cluster"]["tags"]["vip"]["address"], written["webhook"]
     assert moved(written, old) == []
 
 
@@ -566,19 +568,19 @@ def test_a_tag_cannot_get_another_address_or_name_while_the_server_runs():
         ("listen", "tcp", (["10.0.0.5", "10.0.0.6"], ["10.0.0.5", "10.0.0.6:5070"])),
     ],
 )
-def test_an_address_that_comes_or_goes_takes_a_restart(section, name, values):
+def test_adding_or_removing_address_requires_restart(section, name, values):
     both = [Config.model_validate({section: {name: each} if each else {}}) for each in values]
     for old, new in (both, both[::-1]):
         (said,) = moved(fixed(old), new)
         assert said.startswith(f"[{section}] {name} cannot change while the server runs")
 
 
-def test_all_databases_with_tables_are_used_beside_a_key_value_store(tmp_path):
+def test_sql_urls_exclude_key_value_store(tmp_path):
     urls = ("sqlite:////a", "redis://h", "sqlite:////b")
     assert loaded(tmp_path, f"[storage]\nurls = {[*urls]}").storage.sql_urls == urls[::2]
 
 
-def test_names_are_kept_in_lower_case_and_secrets_found_beside_the_file(tmp_path):
+def test_names_are_lowercased_and_secret_files_are_relative_to_config(tmp_path):
     (tmp_path / "word").write_text("hunter2\n")
     text = "[routing]\nemergency = ['URN:Service:SOS']\n[control]\npassword = 'file:word'"
     config = loaded(tmp_path, text)

@@ -1,4 +1,4 @@
-"""Connections of a stream socket: whatever fails, the other side is told, and so is the log."""
+"""Tests for stream socket connections: every failure reaches the client and the log."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ MOST = 3
 
 
 class Door:
-    """A listening socket and what it accepts."""
+    """Echo server on a Unix socket, with its test clients."""
 
     def __init__(self, folder: Path, log: Log, name: str = "door.sock") -> None:
         self.path = str(folder / name)
@@ -51,7 +51,7 @@ class Door:
         self.clients: list[socket.socket] = []
 
     async def echo(self, stream: Stream) -> None:
-        """Say again what was said; a line of its own asks for what goes wrong."""
+        """Echo each line; the lines "fail", "late" and "gone" raise exceptions."""
         while (line := await stream.read_until(b"\n", LIMIT)).endswith(b"\n"):
             self.connections.used(stream)
             if line == b"fail\n":
@@ -70,7 +70,7 @@ class Door:
         return client
 
     def open(self, scenario: Callable[[], Awaitable[None]]) -> None:
-        """Accept while `scenario` goes on."""
+        """Accept connections while `scenario` runs."""
 
         async def play() -> None:
             self.connections.listen(self.listener)
@@ -89,16 +89,16 @@ def door(tmp_path: Path, log: Log) -> Iterator[Door]:
 
 
 async def said(client: socket.socket, line: bytes) -> bytes:
-    """What is answered to `line`; nothing when the connection is ended."""
+    """Send `line` and return the response, or b"" if the connection is closed."""
     loop = asyncio.get_running_loop()
     try:
         await loop.sock_sendall(client, line)
         return await loop.sock_recv(client, 1_000)
-    except (BrokenPipeError, ConnectionResetError):  # before all was read
+    except (BrokenPipeError, ConnectionResetError):  # closed with unread data
         return b""
 
 
-def test_the_fork_of_a_long_command_keeps_nobody_s_connection_open(door, child):
+def test_command_fork_closes_inherited_connections(door, child):
     forks = Forks(child)
     forks.strangers += [Connections("nobody", MOST, door.echo, None), door.connections]
 
@@ -112,7 +112,7 @@ def test_the_fork_of_a_long_command_keeps_nobody_s_connection_open(door, child):
     door.open(scenario)
 
 
-def test_a_fork_that_fails_says_where_and_gives_no_answer(child, tmp_path):
+def test_failed_fork_logs_traceback_and_returns_no_result(child, tmp_path):
     def fail(depth: int) -> bytes:
         return (lambda: fail(depth - 1))() if depth else b"%d" % (1 // depth)
 
@@ -127,7 +127,7 @@ def test_a_fork_that_fails_says_where_and_gives_no_answer(child, tmp_path):
     assert "1 // depth" in "".join(logged.splitlines()[-2:]), "the end of a long trace is kept"
 
 
-def test_a_conversation_that_fails_is_ended_and_logged(door, lines):
+def test_failing_connection_handler_is_closed_and_logged(door, lines):
     async def scenario() -> None:
         client, other = door.client(), door.client()
         assert await said(other, b"hello\n") == b"hello\n"
@@ -142,7 +142,7 @@ def test_a_conversation_that_fails_is_ended_and_logged(door, lines):
     assert "connection failed of=door reason=MemoryError()" in line
 
 
-def test_a_connection_without_a_task_is_ended_and_logged(door, lines):
+def test_connection_is_closed_and_logged_if_task_creation_fails(door, lines):
     def no_memory(loop: Any, coroutine: Any, **more: Any) -> Any:
         coroutine.close()
         raise MemoryError
@@ -160,14 +160,14 @@ def test_a_connection_without_a_task_is_ended_and_logged(door, lines):
 
 
 class Forgetful(socket.socket):
-    """Accepts, and then has no memory for it: what is left is a number that nobody knows."""
+    """Socket that accepts a connection, loses its descriptor and raises MemoryError."""
 
     def accept(self) -> Any:
         super().accept()[0].detach()
         raise MemoryError
 
 
-def test_nothing_that_was_accepted_without_memory_stays_open(door):
+def test_memory_error_in_accept_leaks_no_descriptor(door):
     client = door.client()
     before = os.listdir("/proc/self/fd")
     with Forgetful(fileno=os.dup(door.listener.fileno())) as listener, pytest.raises(MemoryError):
@@ -178,7 +178,7 @@ def test_nothing_that_was_accepted_without_memory_stays_open(door):
     assert client.recv(1) == b""
 
 
-def test_no_descriptor_is_a_pause_and_a_line(door, lines):
+def test_descriptor_exhaustion_pauses_accept_and_is_logged(door, lines):
     async def scenario() -> None:
         client = door.client()
         soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
@@ -194,12 +194,12 @@ def test_no_descriptor_is_a_pause_and_a_line(door, lines):
         assert await said(client, b"hello\n") == b"hello\n"
 
     door.open(scenario)
-    (line,) = lines  # no more of them: it did not try again at once
+    (line,) = lines  # only one line, because accept was not retried immediately
     assert "connection not accepted of=door" in line
     assert "Too many open files" in line
 
 
-def test_one_too_many_costs_the_one_used_longest_ago_its_place(door):
+def test_connection_limit_evicts_least_recently_used(door):
     async def scenario() -> None:
         first, second = door.client(), door.client()
         for client in (first, second, first):
@@ -212,7 +212,7 @@ def test_one_too_many_costs_the_one_used_longest_ago_its_place(door):
     door.open(scenario)
 
 
-def test_who_guesses_passwords_loses_his_place_first(door):
+def test_connection_with_failed_authentication_is_evicted_first(door):
     async def scenario() -> None:
         clients = [door.client() for _ in range(MOST)]
         for client in clients:
@@ -225,7 +225,7 @@ def test_who_guesses_passwords_loses_his_place_first(door):
     door.open(scenario)
 
 
-def test_all_of_them_can_be_ended_and_nobody_waits_for_them(door, lines):
+def test_all_connections_can_be_closed_without_waiting(door, lines):
     async def scenario() -> None:
         clients = [door.client() for _ in range(MOST)]
         for client in clients:
@@ -241,7 +241,7 @@ def test_all_of_them_can_be_ended_and_nobody_waits_for_them(door, lines):
     assert lines == []
 
 
-def test_who_has_asked_by_the_end_is_answered_and_no_longer_heard(door):
+def test_finish_answers_pending_requests_and_stops_reading(door):
     answers = []
 
     async def scenario() -> None:
@@ -261,13 +261,13 @@ def test_who_has_asked_by_the_end_is_answered_and_no_longer_heard(door):
     assert answers == [b"last words\n", b"last words\n" * 2]
 
 
-def test_the_end_does_not_wait_for_ever_for_who_does_not_read(door):
+def test_finish_times_out_on_client_that_does_not_read(door):
     door.connections = Connections("door", MOST, lambda stream: stream.send(bytes(1 << 22)), None)
     door.client()
     door.open(lambda: door.connections.finish(0.0))
 
 
-def test_who_says_nothing_is_hung_up_on_and_who_ends_is_answered(door, child, monkeypatch):
+def test_idle_client_is_closed_and_half_closed_client_is_answered(door, child, monkeypatch):
     door.connections = ControlEndpoint(child).connections
 
     async def scenario() -> None:
@@ -282,7 +282,7 @@ def test_who_says_nothing_is_hung_up_on_and_who_ends_is_answered(door, child, mo
     door.open(scenario)
 
 
-def test_who_gives_commands_keeps_his_place_but_not_if_he_reads_nothing(door, child, monkeypatch):
+def test_active_client_is_kept_unless_it_stops_reading(door, child, monkeypatch):
     monkeypatch.setattr("workers.control.process.CONNECTIONS", 2)
     endpoint = ControlEndpoint(child)
     endpoint.commands._commands["much"] = at_once(lambda: "x" * (1 << 20))
@@ -302,7 +302,7 @@ def test_who_gives_commands_keeps_his_place_but_not_if_he_reads_nothing(door, ch
     door.open(scenario)
 
 
-def test_who_says_much_at_a_time_leaves_others_their_turn(door, child):
+def test_pipelining_client_does_not_starve_others(door, child):
     endpoint, heard = ControlEndpoint(child), []
     endpoint.commands._commands["say"] = at_once(lambda: heard.append(1) or len(heard))
     door.connections, line = endpoint.connections, b'{"jsonrpc":"2.0","id":1,"method":"say"}\n'
@@ -314,7 +314,7 @@ def test_who_says_much_at_a_time_leaves_others_their_turn(door, child):
     door.open(scenario)
 
 
-def test_a_connection_knows_its_source_and_outlives_its_reset():
+def test_stream_knows_its_source_and_tolerates_reset():
     async def scenario() -> None:
         with socket.create_server(("127.0.0.1", 0)) as listener, socket.socket() as gone:
             with socket.create_connection(listener.getsockname(), None, ("127.0.0.2", 0)):
@@ -328,7 +328,7 @@ def test_a_connection_knows_its_source_and_outlives_its_reset():
     asyncio.run(scenario())
 
 
-def test_whom_a_failed_callback_left_waiting_is_not_left_open(door, child, lines):
+def test_failed_callback_closes_waiting_connections(door, child, lines):
     endpoint = ControlEndpoint(child)
     door.connections = endpoint.connections
 
@@ -341,7 +341,7 @@ def test_whom_a_failed_callback_left_waiting_is_not_left_open(door, child, lines
         assert await loop.sock_recv(door.clients[-1], 1) == b""
         reader, writer = os.pipe()
         command = loop.create_task(endpoint.forks.ask(lambda: os.read(reader, 9)))
-        await asyncio.sleep(0)  # its process is there, and keeps no connection open
+        await asyncio.sleep(0)  # the fork now exists and must hold no connection open
         loop.call_soon(lambda: 1 / 0)
         assert await loop.sock_recv(client, 1) == b""
         os.write(writer, b"done")
@@ -363,7 +363,7 @@ def test_whom_a_failed_callback_left_waiting_is_not_left_open(door, child, lines
         (None, "no answer within 0 s"),
     ],
 )
-def test_who_asks_waits_until_the_door_opens_and_for_a_whole_answer(
+def test_client_waits_for_control_socket_and_complete_response(
     tmp_path, log, monkeypatch, answer, said
 ):
     async def reply(stream: Stream) -> None:
@@ -385,7 +385,7 @@ def test_who_asks_waits_until_the_door_opens_and_for_a_whole_answer(
     monkeypatch.setattr("workers.control.client.LOOK_S", 0.05)
     door = Door(tmp_path, log, CONTROL_SOCKET if answer is None else "soon")
     if answer == b"":
-        with socket.socket(socket.AF_UNIX) as left:  # by a server that was killed
+        with socket.socket(socket.AF_UNIX) as left:  # stale socket of a killed server
             left.bind(str(tmp_path / CONTROL_SOCKET))
     door.connections = Connections("door", MOST, reply, log)
     door.open(scenario)
@@ -393,12 +393,12 @@ def test_who_asks_waits_until_the_door_opens_and_for_a_whole_answer(
 
 
 @pytest.mark.parametrize("reads", [False, True])
-def test_a_slow_answer_is_waited_for_and_a_reset_is_none(tmp_path, log, monkeypatch, reads):
+def test_client_waits_for_slow_response_and_fails_on_reset(tmp_path, log, monkeypatch, reads):
     async def reply(stream: Stream) -> None:
         await stream.send(b"[")
         while len(looks) < 2:
             await asyncio.sleep(0.001)
-        if reads:  # what is closed with something unread is reset
+        if reads:  # closing with unread data resets the connection
             await stream.read()
             await stream.send(b"1]\n")
 
@@ -415,7 +415,7 @@ def test_a_slow_answer_is_waited_for_and_a_reset_is_none(tmp_path, log, monkeypa
         door.open(scenario)
 
 
-def test_a_long_question_is_asked_whole(tmp_path, log):
+def test_long_request_is_sent_completely(tmp_path, log):
     async def reply(stream: Stream) -> None:
         await stream.send(b"[%d]\n" % (await stream.read_until(b"\n", LINE_BYTES)).count(b"x"))
 
@@ -428,7 +428,7 @@ def test_a_long_question_is_asked_whole(tmp_path, log):
         door.open(scenario)
 
 
-def test_a_process_that_hears_no_more_leaves_the_question_to_the_next(tmp_path, monkeypatch):
+def test_client_retries_when_server_has_stopped_reading(tmp_path, monkeypatch):
     pairs = [socket.socketpair() for _ in range(3)]
     for _, there in pairs[:2]:
         there.shutdown(socket.SHUT_RD)
@@ -451,15 +451,15 @@ def test_a_frozen_server_is_not_waited_for(door, tmp_path, monkeypatch):
         ask(tmp_path, "ps", [], 3_600.0)
 
 
-def test_a_server_that_takes_no_connections_says_nothing(door, tmp_path):
+def test_full_listen_backlog_counts_as_no_response(door, tmp_path):
     (tmp_path / CONTROL_SOCKET).symlink_to(door.path)
     door.listener.listen(0)
-    door.client()  # now there is no room for another
+    door.client()  # fills the backlog
     with pytest.raises(NoAnswer):
         ask(tmp_path, "ps", [])
 
 
-def test_what_is_read_ends_with_its_mark_or_the_connection():
+def test_read_until_stops_at_delimiter_or_end_of_stream():
     async def scenario() -> None:
         loop = asyncio.get_running_loop()
         here, there = socket.socketpair()
@@ -484,7 +484,7 @@ def test_what_is_read_ends_with_its_mark_or_the_connection():
 
 
 @pytest.mark.parametrize("text", [b"x" * (LIMIT + 1), b"x" + LONGEST])
-def test_what_is_too_long_is_not_waited_for(text):
+def test_overlong_line_is_rejected_immediately(text):
     async def scenario() -> None:
         here, there = socket.socketpair()
         stream = Stream(here)
@@ -497,8 +497,8 @@ def test_what_is_too_long_is_not_waited_for(text):
     asyncio.run(scenario())
 
 
-def test_whom_the_flood_guard_bans_is_hung_up_on(child, monkeypatch):
-    """And whoever is let in from then on is so by the settings of the last reload."""
+def test_connections_of_banned_source_are_closed(child, monkeypatch):
+    """New connections are admitted with the settings of the last reload."""
     sources = Sources.create(None, 64, unit=1_000, density=5, seed=7)
     with (
         harness() as server,
@@ -531,7 +531,7 @@ def test_whom_the_flood_guard_bans_is_hung_up_on(child, monkeypatch):
         assert server.loop.greeter.origins == ("https://phone.test",)
 
 
-def test_who_leaves_tells_that_its_connections_are_gone(child):
+def test_exiting_streams_process_invalidates_its_flows(child):
     with harness() as server:
         process = StreamsProcess.__new__(StreamsProcess)
         process.child, process.loop, process.flows = child, server.loop, server.flows
@@ -543,7 +543,7 @@ def test_who_leaves_tells_that_its_connections_are_gone(child):
             os.close(fd)
 
 
-def test_a_stream_of_ours_may_come_from_an_ipv6_address_that_is_not_confirmed_yet():
+def test_outgoing_connection_may_bind_tentative_ipv6_address():
     try:
         ours = socket.socket(socket.AF_INET6)
     except OSError:

@@ -1,4 +1,4 @@
-"""What a table says of the time since which it has missed nothing."""
+"""Tests for the timestamp since which a table is known to have missed no change."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ BOOT = b"this boot"
 
 @pytest.fixture
 def lasting(tmp_path, log):
-    """Opens one file with room for so many, as a server does that starts in a certain boot."""
+    """Return a function that opens the location table as a server starting in `boot` would."""
 
     def opened(capacity=64, boot=BOOT, now=100.0):
         opening = Opening(tmp_path, Config(), log, boot)
@@ -26,16 +26,16 @@ def lasting(tmp_path, log):
     return opened
 
 
-def test_a_new_table_vouches_from_this_moment_on(lasting):
-    """A call of the first second that is not in it has ended; one of the second before was lost."""
+def test_new_table_is_complete_since_its_creation(lasting):
+    """A missing call that began after that time has ended; one that began before it was lost."""
     table = lasting(now=100.25)
     assert whole_since(table) == 100_250
     vouch(table, 200)
     assert whole_since(table) == 100_250
 
 
-def test_what_an_earlier_version_has_written_counts(lasting):
-    """It knows whole seconds, and began anew after a power cut."""
+def test_timestamp_written_by_earlier_version_is_honoured(lasting):
+    """The earlier version stores whole seconds, and resets them after a power failure."""
     table = lasting(now=100.25)
     table.arena.put_u64(616, 301)
     assert whole_since(table) == 301_000
@@ -45,7 +45,7 @@ def test_what_an_earlier_version_has_written_counts(lasting):
     assert table.arena.copy(0, 4_096) == before, "nor does it delete rows after an undone upgrade"
 
 
-def test_a_power_cut_counts_once(lasting):
+def test_power_failure_resets_timestamp_once(lasting):
     lasting().close(clean=True)
     table = lasting(boot=b"another", now=150)
     assert whole_since(table) == 100_000, "it was switched off in good order"
@@ -57,8 +57,8 @@ def test_a_power_cut_counts_once(lasting):
     assert whole_since(table) == 200_500, "the storage process that begins anew changes nothing"
 
 
-def test_a_record_that_was_dropped_as_damaged_has_not_ended(lasting):
-    """So its row in the database brings it back, instead of being deleted."""
+def test_dropping_corrupt_record_resets_timestamp(lasting):
+    """The record's database row then restores it instead of being deleted."""
     table = lasting()
     assert table.commit(b"alice", 0, b"record", 0, 1)
     leave(table, 5, 120)
@@ -68,7 +68,7 @@ def test_a_record_that_was_dropped_as_damaged_has_not_ended(lasting):
     assert (table.count, whole_since(table), farewell_of(table)) == (0, 200_000, (0, 0))
 
 
-def test_a_table_of_another_size_goes_on_with_it(lasting):
+def test_resized_table_keeps_timestamp(lasting):
     table = lasting()
     leave(table, 5, 120)
     table.close()

@@ -1,4 +1,4 @@
-"""Nodes that tell each other counts: sums over real tables, however nodes come, go and die."""
+"""Tests for profile and pipe counts shared between nodes that join, leave and crash."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ KEY = b"trunk\0carrier"
 
 
 class Site:
-    """A node with its tables, which outlive its clusterer."""
+    """Node with its tables, which outlive its clusterer."""
 
     def __init__(self, number: int, sites: Sites, contents: list[str], pair: list[int]) -> None:
         self.number, self.sites = number, sites
@@ -59,7 +59,7 @@ class Site:
         self.start()
 
     def start(self) -> None:
-        """A clusterer starts."""
+        """Start the node's clusterer."""
         tables = SimpleNamespace(
             pipes=self.pipes,
             profiles=self.profiles,
@@ -69,7 +69,7 @@ class Site:
         )
         child = SimpleNamespace(tables=tables, config=self.config, slot=1)
         clusters = {1: self.sites.trio.clusters[self.number]}
-        if self.pair:  # all that matters of it is who is in it
+        if self.pair:  # only the membership of this cluster matters
             clusters[9] = cast(
                 "object",
                 SimpleNamespace(  # type: ignore[assignment]
@@ -79,7 +79,7 @@ class Site:
         self.counts = ClusterCounts(cast(Child, child), clusters)
 
     def call(self, number: int, tag: bytes = b"vip", key: bytes = KEY) -> bytes:
-        """A call that is known here and in a profile; its id."""
+        """Add a call to the dialog table and to a profile, and return its dialog ID."""
         record = DialogRecord(
             key=b"call%d\0a" % number,
             node=1,
@@ -111,7 +111,7 @@ class Site:
 
 
 class Sites:
-    """Some nodes of one cluster; `pairs` have another one for their calls besides."""
+    """Nodes of one cluster; each of `pairs` also replicates dialogs in a second cluster."""
 
     def __init__(
         self,
@@ -147,7 +147,7 @@ class Sites:
                 pass
 
     def kill(self, number: int) -> None:
-        """Its clusterer is gone, and so, for the others, is the node."""
+        """Kill the node's clusterer, which makes the node unreachable for its peers."""
         self.dead.add(number)
         del self.trio.clusters[number]
 
@@ -173,7 +173,7 @@ def test_the_size_of_a_profile_is_the_sum_over_the_nodes():
     one.hang_up(calls[0])
     one.hang_up(calls[1])
     three.call(21)
-    three.call(22, key=place_of(b"north"))  # a place is this node's own affair
+    three.call(22, key=place_of(b"north"))  # gateway channels are not shared as counts
     one.call(31, key=b"all\0"), one.call(32, key=GATEWAY + b"\0north")
     one.call(33, key=b"trunk\0any\0value")
     sites.run(1_000)
@@ -183,7 +183,7 @@ def test_the_size_of_a_profile_is_the_sum_over_the_nodes():
     assert sites.trio.clusters[3].counts.own == {(PROFILE, KEY): 1}
 
 
-def test_a_cap_holds_for_both_sites_but_for_what_is_on_its_way():
+def test_profile_limit_is_cluster_wide_except_for_updates_in_flight():
     sites = Sites()
     one, two = sites.nodes
     now_s = WALL // 1000
@@ -198,12 +198,12 @@ def test_a_cap_holds_for_both_sites_but_for_what_is_on_its_way():
         if step % 4 == 3:
             for site in (one, two):
                 site.counts.tell(sites.trio.now)
-    # between two tellings, 200 ms, each lets in four that the other does not know of
+    # in the 200 ms between two updates, each node admits four calls unknown to the other
     assert limit < admitted <= limit + 4
     assert not one.profiles.join(KEY, bytes(16), 1, limit, now_s)
 
 
-def test_a_dead_peers_counts_run_out():
+def test_counts_of_crashed_peer_expire():
     sites = Sites()
     one, two = sites.nodes
     one.call(1)
@@ -218,7 +218,7 @@ def test_a_dead_peers_counts_run_out():
     assert one.size() == 1
 
 
-def test_without_a_clusterer_what_it_has_told_runs_out():
+def test_peer_counts_expire_without_local_clusterer():
     sites = Sites()
     one, two = sites.nodes
     two.call(1)
@@ -230,7 +230,7 @@ def test_without_a_clusterer_what_it_has_told_runs_out():
     assert one.size() == 0
 
 
-def test_a_restarted_peer_begins_anew_and_nothing_drifts():
+def test_counts_do_not_drift_across_peer_restarts():
     sites = Sites()
     one, two = sites.nodes
     calls = [two.call(number) for number in range(8)]
@@ -251,7 +251,7 @@ def test_a_restarted_peer_begins_anew_and_nothing_drifts():
     assert not one.profiles.has(KEY)
 
 
-def test_a_restarted_clusterer_hears_again_what_its_peers_have():
+def test_restarted_clusterer_receives_peer_counts_again():
     sites = Sites()
     one, two = sites.nodes
     two.call(1)
@@ -260,11 +260,11 @@ def test_a_restarted_clusterer_hears_again_what_its_peers_have():
     two.call(2)
     sites.run(400)
     sites.restart(1)
-    sites.run(2_000)  # sooner than everything is told again anyway
+    sites.run(2_000)  # sooner than the periodic full update
     assert one.size() == 2
 
 
-def test_a_value_that_moves_to_another_place_of_the_table_keeps_its_count():
+def test_profile_value_keeps_count_when_its_slot_changes():
     sites = Sites()
     one, _two = sites.nodes
     did = one.call(1)
@@ -277,7 +277,7 @@ def test_a_value_that_moves_to_another_place_of_the_table_keeps_its_count():
     assert sites.sizes(b"trunk\0another") == [1, 1]
 
 
-def test_what_is_no_profile_here_is_not_kept():
+def test_counts_of_undeclared_profile_are_ignored():
     sites = Sites()
     one, two = sites.nodes
     one.call(1, key=b"undeclared\0x")
@@ -285,7 +285,7 @@ def test_what_is_no_profile_here_is_not_kept():
     assert not two.profiles.has(b"undeclared\0x")
 
 
-def test_others_counts_leave_room_for_our_own():
+def test_peer_counts_leave_capacity_for_local_values():
     sites = Sites()
     _one, two = sites.nodes
     cluster = sites.trio.clusters[1]
@@ -308,7 +308,7 @@ def test_others_counts_leave_room_for_our_own():
     assert two.size(b"trunk\0new") == 1, "there is room again"
 
 
-def test_a_count_that_a_lock_costs_is_counted_and_heard_the_next_time():
+def test_count_lost_to_lock_timeout_is_counted_and_applied_later():
     sites = Sites()
     one, two = sites.nodes
     did = one.call(1)
@@ -325,7 +325,7 @@ def test_a_count_that_a_lock_costs_is_counted_and_heard_the_next_time():
     assert two.slots.total(ids.CLUSTER_COUNTS_REFUSED) == 1, "none is no count"
 
 
-def test_much_news_is_taken_a_part_at_a_time(monkeypatch):
+def test_large_update_is_applied_in_batches(monkeypatch):
     sites = Sites(3, pairs=((1, 3),))
     monkeypatch.setattr("workers.clusterer.counts.NEWS_AT_A_TIME", 2)
     told = [(PROFILE, b"trunk\0%d" % number, 1) for number in range(3)]
@@ -341,11 +341,11 @@ def test_much_news_is_taken_a_part_at_a_time(monkeypatch):
 
 @pytest.fixture
 def pair_and_site() -> Sites:
-    """Nodes 1 and 2 have each other's calls, node 3 is somewhere else."""
+    """Return three nodes: 1 and 2 replicate their dialogs, 3 is at another site."""
     return Sites(3, ("profiles",), pairs=((1, 2),))
 
 
-def test_of_a_pair_the_node_with_the_tags_tells_the_calls(pair_and_site):
+def test_node_with_active_tags_reports_calls_of_its_pair(pair_and_site):
     sites = pair_and_site
     one, two, three = sites.nodes
     for number in range(4):
@@ -365,15 +365,16 @@ def test_of_a_pair_the_node_with_the_tags_tells_the_calls(pair_and_site):
     last = one.call(21, key=b"all\0")
     one.passing(SBT, 10, 1)  # the cluster has no "limits"
     sites.run(200)
-    one.hang_up(last, b"all\0")  # just as the tags go
+    one.hang_up(last, b"all\0")  # just as the tags move
     for tag in (b"vip", b"other"):
         one.page.set_tag(tag, 2, active=False)
     sites.run(200)
     assert sites.trio.clusters[1].counts.own == {}
 
 
-def test_with_a_tag_on_each_node_both_tell_their_own(pair_and_site, monkeypatch):
-    monkeypatch.setattr("workers.clusterer.counts.MEMBERS_AT_A_TIME", 40)  # three turns for all
+def test_each_node_reports_calls_of_its_active_tag(pair_and_site, monkeypatch):
+    # a full pass takes three iterations
+    monkeypatch.setattr("workers.clusterer.counts.MEMBERS_AT_A_TIME", 40)
     sites = pair_and_site
     one, two, _three = sites.nodes
     for number in range(6):
@@ -397,7 +398,7 @@ def test_with_a_tag_on_each_node_both_tell_their_own(pair_and_site, monkeypatch)
         assert sites.trio.clusters[1].counts.own == {(PROFILE, KEY): calls}
 
 
-def test_calls_that_lie_side_by_side_are_told_apart(pair_and_site):
+def test_calls_in_same_hash_bucket_are_distinguished(pair_and_site):
     sites = pair_and_site
     one = sites.nodes[0]
     hashes = [one.dialogs.hash_of(b"call%d\0a" % number) for number in range(9_000)]
@@ -410,7 +411,7 @@ def test_calls_that_lie_side_by_side_are_told_apart(pair_and_site):
     assert sites.trio.clusters[1].counts.own == {(PROFILE, KEY): 2}
 
 
-def test_without_tags_each_tells_what_it_had_last():
+def test_without_tags_each_node_reports_calls_it_owns():
     sites = Sites(3, ("profiles",), pairs=((1, 2),), sharing_tag="")
     one, two, three = sites.nodes
     for number in range(3):
@@ -425,12 +426,12 @@ def test_without_tags_each_tells_what_it_had_last():
 
 
 @pytest.mark.parametrize("algorithm", [SBT, TAILDROP])
-def test_a_rate_holds_for_all_nodes_together(algorithm):
+def test_rate_limit_is_cluster_wide(algorithm):
     sites = Sites()
     one, two = sites.nodes
     for site in (one, two):
         site.pipes.make(b"p", 100, algorithm, sites.trio.now)
-    limit = 100 if algorithm == SBT else 10  # of ten seconds
+    limit = 100 if algorithm == SBT else 10  # the window is ten seconds
     passed = one.passing(algorithm, limit, 60)
     sites.run(600)
     passed += two.passing(algorithm, limit, 200)
@@ -439,13 +440,14 @@ def test_a_rate_holds_for_all_nodes_together(algorithm):
     assert one.passing(algorithm, limit, 100) <= 5
 
 
-def test_nodes_at_once_let_pass_the_limit_and_what_is_on_its_way():
+def test_concurrent_nodes_exceed_rate_only_by_updates_in_flight():
     sites = Sites()
     window_ms, limit, step_ms = 10_000, 500, 20
     moments: list[int] = []
     for step in range(40_000 // step_ms):
         for site in sites.nodes:
-            moments += [sites.trio.now] * site.passing(SBT, limit, 2)  # each four times its share
+            # each is offered four times its share
+            moments += [sites.trio.now] * site.passing(SBT, limit, 2)
         sites.trio.run(step_ms)
         sites.hear()
         if step % (TURN_MS // step_ms) == 0:
@@ -455,12 +457,12 @@ def test_nodes_at_once_let_pass_the_limit_and_what_is_on_its_way():
     for start in range(0, 30_000, 500):
         first = moments[0] + start
         worst = max(worst, sum(first <= at < first + window_ms - 200 for at in moments))
-    unknown = 2 * ((TURN_MS + step_ms) // step_ms) * 2  # what each lets pass before it hears
+    unknown = 2 * ((TURN_MS + step_ms) // step_ms) * 2  # admitted before the peer's update arrives
     assert limit <= worst <= limit + unknown
 
 
 @pytest.mark.parametrize("is_new", [True, False])
-def test_a_pipe_knows_within_a_turn_what_all_others_let_pass(is_new):
+def test_pipe_learns_peer_counts_within_one_update_interval(is_new):
     sites = Sites(3)
     one, two, three = sites.nodes
     if not is_new:
@@ -486,7 +488,7 @@ def test_a_restarted_peers_pipes_do_not_count_twice():
     assert one.passing(SBT, 100, 100) == 40
 
 
-def test_pipes_that_have_become_quiet_are_told_as_quiet():
+def test_idle_pipes_are_reported_as_zero():
     sites = Sites()
     one, two = sites.nodes
     for name in (b"p", b"q"):
@@ -499,7 +501,7 @@ def test_pipes_that_have_become_quiet_are_told_as_quiet():
     assert sites.trio.clusters[1].counts.own == {}
 
 
-def test_what_an_operator_took_out_is_told_again_when_it_is_back():
+def test_counts_are_resent_when_reenabled():
     sites = Sites()
     one, two = sites.nodes
     one.call(1)

@@ -1,4 +1,4 @@
-"""What an operator has the storage process do, and what he is told when it has."""
+"""Tests for the database control commands and for `sipherd db check`."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def config(config: Config) -> Config:
 
 
 class Storage:
-    """A storage process that answers at once, by what it then says of itself."""
+    """Fake storage process that responds immediately by updating its status page."""
 
     def __init__(self, child: Any) -> None:
         self.page = child.tables.storage
@@ -61,7 +61,7 @@ def process(child: Any, monkeypatch: pytest.MonkeyPatch) -> Storage:
     return made
 
 
-def test_it_is_done_when_the_databases_have_everything(child, process, monkeypatch):
+def test_ul_flush_succeeds_only_when_everything_is_written(child, process, monkeypatch):
     commands = Commands(child)
 
     def refusal() -> str:
@@ -79,12 +79,12 @@ def test_it_is_done_when_the_databases_have_everything(child, process, monkeypat
     assert refusal() == "The storage process does not answer"
 
 
-def test_no_status_is_shown_before_the_storage_process_has_told_one(child):
+def test_db_status_fails_before_storage_has_published_status(child):
     with pytest.raises(CommandError, match="No database is in use"):
         Commands(child).call("db_status", {})
 
 
-def test_what_is_not_stored_is_not_compared(child, process):
+def test_dlg_db_sync_fails_when_dialogs_are_not_stored(child, process):
     off = child.config.dialog.model_copy(update={"db_mode": "none"})
     child.config = child.config.model_copy(update={"dialog": off})
     with pytest.raises(CommandError, match="db_mode is none"):
@@ -92,7 +92,7 @@ def test_what_is_not_stored_is_not_compared(child, process):
     assert not process.asked
 
 
-# -- What `sipherd db check` tells of a database that OpenSIPS has used ----------------------------
+# -- `sipherd db check` on a database that OpenSIPS has used ---------------------------------------
 
 
 FITTING: dict[str, dict[str, Any]] = {
@@ -110,7 +110,7 @@ FITTING: dict[str, dict[str, Any]] = {
 
 
 def used_by_opensips(folder: Path) -> str:
-    """A database with three contacts of one user, a call, and a plain password."""
+    """Create a database with three contacts of one user, a call and a plaintext password."""
     url, now = f"sqlite:///{folder}/opensips.db", 1_800_000_000
     create(url)
     with closing(sqlite3.connect(folder / "opensips.db")) as plain, plain:
@@ -161,9 +161,7 @@ def used_by_opensips(folder: Path) -> str:
         ("auth", {"calculate_ha1": False}, "1 users have a plain password alone: [auth] calculat"),
     ],
 )
-def test_each_setting_that_opensips_had_in_another_way_is_named(
-    tmp_path, section, changed, sentence
-):
+def test_each_setting_that_differs_from_opensips_is_reported(tmp_path, section, changed, sentence):
     url = used_by_opensips(tmp_path)
     config = Config.model_validate(FITTING | {section: FITTING[section] | changed})
     found = habits(url, config)
@@ -200,14 +198,14 @@ ANOTHER_CALL = (
         ("UPDATE dialog SET profiles = CAST(profiles AS BLOB)", {}, []),
         (
             f"{ANOTHER_CALL}; UPDATE dialog SET caller_sock = 'udp:192.0.2.3:' || (dlg_id & 9)",
-            {"dialog": FITTING["dialog"] | {"hash_size": 1_024}},  # none fits both
+            {"dialog": FITTING["dialog"] | {"hash_size": 1_024}},  # no size fits both calls
             ["calls came in at udp:192.0.2.3:1", "calls came in at udp:192.0.2.3:8"],
         ),
         ("UPDATE dialog SET dlg_id = 1 << 62, caller_sock = 'tcp:192.0.2.9:5060'", {}, []),
         ("UPDATE subscriber SET ha1 = password", {"auth": {}}, []),
     ],
 )
-def test_only_rows_are_counted_that_would_fare_differently(tmp_path, change, settings, sentences):
+def test_only_rows_that_would_behave_differently_are_counted(tmp_path, change, settings, sentences):
     url = used_by_opensips(tmp_path)
     with closing(sqlite3.connect(tmp_path / "opensips.db")) as plain, plain:
         for statement in change.split("; "):
@@ -216,28 +214,28 @@ def test_only_rows_are_counted_that_would_fare_differently(tmp_path, change, set
     assert [each[: len(said)] for each, said in zip(found, sentences, strict=True)] == sentences
 
 
-def test_of_unusual_tables_of_calls_that_fit_the_smallest_is_named(tmp_path):
+def test_smallest_matching_dialog_hash_size_is_suggested(tmp_path):
     url = used_by_opensips(tmp_path)
     name = next(b"c%d" % n for n in range(9_999) if opensips_hash(b"c%d" % n) >> 12 & 7 == 1)
-    call = name.decode(), opensips_hash(name) & 8_191  # which would be the same with 32,768
+    call = name.decode(), opensips_hash(name) & 8_191  # the hash is the same for a size of 32,768
     with closing(sqlite3.connect(tmp_path / "opensips.db")) as plain, plain:
         plain.execute("UPDATE dialog SET callid = ?, dlg_id = ? << 32", call)
     (told,) = habits(url, Config.model_validate(FITTING))
     assert told.endswith("[dialog] hash_size = 8192")
 
 
-def test_contacts_without_a_domain_are_named_where_that_matters(tmp_path):
+def test_contacts_without_domain_are_reported_if_use_domain(tmp_path):
     url = used_by_opensips(tmp_path)
     with closing(sqlite3.connect(tmp_path / "opensips.db")) as plain, plain:
         plain.execute("UPDATE location SET domain = NULL")
-        plain.execute("DROP TABLE dialog")  # not every server has calls
+        plain.execute("DROP TABLE dialog")  # not every server tracks dialogs
     (told,) = habits(url, Config.model_validate(FITTING))
     assert told.startswith("3 contacts have no domain: [storage] use_domain = false")
     without = FITTING | {"storage": FITTING["storage"] | {"use_domain": False}}
     assert habits(url, Config.model_validate(without)) == []
 
 
-# -- What it tells of columns and of rows that were passed on --------------------------------------
+# -- Checks of columns and of replicated rows ------------------------------------------------------
 
 
 @pytest.mark.parametrize(
@@ -253,21 +251,21 @@ def test_contacts_without_a_domain_are_named_where_that_matters(tmp_path):
         (String(255), Text(), f"has room for 255 characters, not for {LONG_TEXT}"),
     ],
 )
-def test_a_column_that_cannot_hold_what_belongs_into_it_is_named(kind, wanted, why):
+def test_column_with_unsuitable_type_is_reported(kind, wanted, why):
     assert _unfit(kind, wanted) == why
 
 
 @pytest.mark.parametrize(
     "line", ["domain", 'domain ["a"]', "domain a 0123456789abcdef", 'domain ["a"] 0123456789abcde']
 )
-def test_what_is_no_line_of_another_database_is_not_compared(line):
+def test_malformed_row_listing_is_rejected(line):
     good = 'domain ["a b"] 0123456789abcdef'
     assert read_listing([good, ""]) == {("domain", '["a b"]'): "0123456789abcdef"}
     with pytest.raises(SipherdError, match="is no line of `sipherd db rows`"):
         read_listing([good, line])
 
 
-def test_a_redis_that_may_drop_phones_or_has_only_some_is_named():
+def test_redis_eviction_policy_and_cluster_mode_are_reported():
     assert (
         faults_in({}) == faults_in({"maxmemory_policy": "noeviction", "cluster_enabled": 0}) == []
     )
@@ -275,16 +273,16 @@ def test_a_redis_that_may_drop_phones_or_has_only_some_is_named():
     assert ("is volatile-ttl" in dropping, "Redis Cluster" in clustered) == (True, True)
 
 
-def test_a_server_that_is_not_there_is_named_without_the_password(tmp_path):
+def test_unreachable_server_error_hides_password(tmp_path):
     with pytest.raises(SipherdError, match=r"^mysql\+mysqldb://us:\*\*\*@localhost/x"):
         check(f"mysql+mysqldb://us:secret@localhost/x?unix_socket={tmp_path}/none")
 
 
 SPARE = ["dialplan", *(f"dr_{each}" for each in ("carriers", "gateways", "groups", "rules"))]
-SPARE += ["registrant", "rtpengine"]  # which a database may lack
+SPARE += ["registrant", "rtpengine"]  # optional tables
 
 
-def test_a_table_of_another_version_is_named_until_it_is_brought_up_to_date(tmp_path):
+def test_outdated_table_version_is_reported_until_upgraded(tmp_path):
     url, number = f"sqlite:///{tmp_path}/old.db", schema.VERSIONS[schema.location]
     create(url)
     index = next(iter(schema.location.indexes)).name

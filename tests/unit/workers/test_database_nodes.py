@@ -1,4 +1,4 @@
-"""The nodes of a cluster follow the rows of a table, without anybody's asking."""
+"""Tests that cluster membership automatically follows a database table."""
 
 from __future__ import annotations
 
@@ -18,13 +18,13 @@ from workers.settings.value_types import Endpoint
 
 
 def row(node: int, state: int = 1) -> Fields:
-    """A row of OpenSIPS' table."""
+    """Return a row of the OpenSIPS `clusterer` table."""
     url = b"bin:10.0.0.%d:5555" % node
     return [b"%d" % node, b"1", b"%d" % node, url, b"%d" % state, b"3", b"50", None, None, None]
 
 
 class Table:
-    """What the storage process reads, and the nodes that come of it."""
+    """Fake `clusterer` table that records the node lists derived from it."""
 
     def __init__(self) -> None:
         self.questions = Mailbox.open(4096)
@@ -58,7 +58,7 @@ class Table:
         self.did.append("take")
 
     def hold(self, *rows: Fields, status: int = Status.ANSWERED) -> list[int]:
-        """The table has these rows from now on; the nodes that are known after a while."""
+        """Serve `rows` at the next poll and return the IDs of the enabled nodes."""
         self.now += LOOK_MS
         self.nodes.tick(self.now)
         for question in self.questions.take(9):
@@ -91,8 +91,8 @@ def test_a_node_joins_and_leaves_by_its_row_alone(table):
     ]
 
 
-def test_orders_about_nodes_outlive_the_table_that_they_are_about(table):
-    """But who was removed comes back if an operator has the table read."""
+def test_node_commands_survive_table_changes(table):
+    """A removed node does return when an operator reloads the table."""
     table.hold(row(1), row(2))
     assert table.did == ["write", "take", "resume"]
     table.nodes.reload(7)
@@ -107,7 +107,7 @@ def test_orders_about_nodes_outlive_the_table_that_they_are_about(table):
     assert [each.node for each in table.taken[-1]] == [1, 2]
 
 
-def test_an_answer_of_before_an_order_is_none_to_it(table):
+def test_result_of_earlier_query_does_not_complete_reload(table):
     table.nodes.tick(LOOK_MS)
     ((*_, number, _),) = map(decode_question, table.questions.take(9))
     table.nodes.reload(7)
@@ -119,9 +119,9 @@ def test_an_answer_of_before_an_order_is_none_to_it(table):
     assert table.answers == [(7, ""), (8, "")]
 
 
-def test_nodes_are_taken_when_all_parts_of_an_answer_are_there(table):
+def test_nodes_are_applied_once_all_result_parts_have_arrived(table):
     asked = []
-    for wait_ms in (0, PATIENCE_MS - 1, PATIENCE_MS):  # the first question is lost
+    for wait_ms in (0, PATIENCE_MS - 1, PATIENCE_MS):  # the first query is lost
         table.nodes.tick(LOOK_MS + wait_ms)
         asked.append([decode_question(each).number for each in table.questions.take(9)])
     assert [len(each) for each in asked] == [1, 0, 1]
@@ -131,21 +131,21 @@ def test_nodes_are_taken_when_all_parts_of_an_answer_are_there(table):
         assert table.taken == []
         part = encode_part(Part(asked[-1][0], Status.ANSWERED, more, rows))
         table.nodes.receive(bytes((InternalMessage.ANSWER,)) + part)
-    table.nodes.receive(bytes((InternalMessage.ANSWER,)) + part)  # it comes twice
+    table.nodes.receive(bytes((InternalMessage.ANSWER,)) + part)  # a duplicate
     assert [[each.node for each in nodes] for nodes in table.taken] == [[1, 2, 3]]
     for now, questions in ((2 * LOOK_MS - 1, 0), (2 * LOOK_MS, 1)):
         table.nodes.tick(now)
         assert len(table.questions.take(9)) == questions
 
 
-def test_an_operator_does_not_wait_for_the_next_look(table):
+def test_reload_command_queries_immediately(table):
     table.hold(row(1))
     table.nodes.reload(7)
     table.nodes.tick(table.now + 1)
     assert len(table.questions.take(9)) == 1
 
 
-def test_nodes_of_the_file_are_nobody_else_s_affair(table):
+def test_database_is_not_queried_for_nodes_from_file(table):
     table.topology.child.config.cluster.from_database = False
     nodes = DatabaseNodes(table.topology, table.nodes._orders)
     nodes.tick(LOOK_MS), nodes.reload(7)
@@ -153,7 +153,7 @@ def test_nodes_of_the_file_are_nobody_else_s_affair(table):
     assert [(order, words != "") for order, words in table.answers] == [(7, True)]
 
 
-def test_an_empty_table_says_nothing_until_somebody_asks(table):
+def test_empty_table_is_ignored_until_explicit_reload(table):
     assert (table.hold(), table.said[0][0]) == ([], "this node is not in the table"), "or at first"
     assert table.hold(row(1), row(2)) == [1, 2]
     assert table.hold() == [1, 2]
@@ -162,7 +162,7 @@ def test_an_empty_table_says_nothing_until_somebody_asks(table):
     assert table.answers == [(7, "")]
 
 
-def test_a_database_that_is_away_takes_no_node_away(table):
+def test_unreachable_database_keeps_nodes(table):
     assert table.hold(row(1), row(2)) == [1, 2]
     table.nodes.reload(7)
     assert table.hold(status=Status.UNAVAILABLE) == [1, 2]
@@ -179,7 +179,7 @@ def test_a_database_that_is_away_takes_no_node_away(table):
 GIVEN = ["4", "2", "3", "bin:10.0.0.3:5555", "0", "6", "20", "sip:10.0.0.3", "a,seed", "office"]
 
 
-def test_every_column_of_a_row_counts():
+def test_every_column_of_node_row_is_used():
     url = Endpoint("10.0.0.3", 5555)
     node = ClusterNode(2, 3, url, False, 6, 20, "sip:10.0.0.3", True, "office", 4)
     empty = ["5", "2", "4", "bin:10.0.0.3:5555", "1", "3", "50", None, None, None]
@@ -208,7 +208,7 @@ def test_every_column_of_a_row_counts():
         (9, None),
     ],
 )
-def test_a_row_that_is_no_node_is_told(column, value):
+def test_invalid_node_row_is_reported(column, value):
     row = [*GIVEN[:column], value, *GIVEN[column + 1 :]] if value else GIVEN[:column]
     nodes, wrong = from_rows([row, GIVEN])
     assert (len(nodes), [each[:6] for each in wrong]) == (1, ["row 4:"])

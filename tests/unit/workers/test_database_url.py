@@ -10,7 +10,7 @@ from workers.settings.database_url import kept_elsewhere, read_url
 from workers.settings.file import load
 
 
-def test_relative_files_start_from_the_configuration(tmp_path):
+def test_sqlite_paths_are_relative_to_config_directory(tmp_path):
     assert read_url("sqlite:///a/../var/x.db", tmp_path) == f"sqlite:///{tmp_path}/var/x.db"
     assert read_url("sqlite:////abs/x.db", tmp_path) == "sqlite:////abs/x.db"
     assert read_url("mysql://u:p@h/db", tmp_path) == "mysql+mysqldb://u:p@h/db"
@@ -18,7 +18,7 @@ def test_relative_files_start_from_the_configuration(tmp_path):
     assert read_url("postgres://u@h/db", tmp_path) == "postgresql+psycopg://u@h/db"
 
 
-def test_a_secret_may_be_kept_elsewhere(tmp_path, monkeypatch):
+def test_url_may_come_from_file_or_environment(tmp_path, monkeypatch):
     (tmp_path / "secret").write_text("mysql://u:p@h/db\n")
     monkeypatch.setenv("SIPHERD_DB", "mysql://u:p@h/db\n")
     for place in ("file:secret", "env:SIPHERD_DB"):
@@ -33,7 +33,7 @@ def test_a_secret_may_be_kept_elsewhere(tmp_path, monkeypatch):
     ("url", "package", "extra"),
     [("mysql://u@h/db", "mysqlclient", "mysql"), ("redis://h", "redis", "redis")],
 )
-def test_without_its_driver_it_is_a_sentence(tmp_path, monkeypatch, url, package, extra):
+def test_missing_driver_error_says_how_to_install_it(tmp_path, monkeypatch, url, package, extra):
     monkeypatch.setattr(extras, "find_spec", lambda name: None)
     command = rf"package {package}: {sys.executable} -m pip install 'sipherd\[{extra}\]'"
     with pytest.raises(ValueError, match=command):
@@ -58,7 +58,7 @@ def test_without_its_driver_it_is_a_sentence(tmp_path, monkeypatch, url, package
         "env:NO_SUCH_VARIABLE",
     ],
 )
-def test_a_mistake_is_a_sentence_without_the_secret(tmp_path, url):
+def test_invalid_url_error_hides_password(tmp_path, url):
     file = tmp_path / "s.toml"
     file.write_text(f'[storage]\nurls = ["{url}"]\n')
     with pytest.raises(ConfigError) as caught:
@@ -68,7 +68,7 @@ def test_a_mistake_is_a_sentence_without_the_secret(tmp_path, url):
         assert "s3cret@" not in mistake
 
 
-def test_registrations_alone_are_in_a_key_value_store(tmp_path):
+def test_redis_url_stores_registrations_only(tmp_path):
     file = tmp_path / "s.toml"
     url = "redis://:p%40ss@h:6380/2?socket_timeout=1.5"
     file.write_text(f'[storage]\nurls = ["{url}"]\n')
@@ -83,7 +83,7 @@ def test_registrations_alone_are_in_a_key_value_store(tmp_path):
 
 
 @pytest.mark.parametrize("password", ["a#b", "a?b", "a/b", "a%40b"])
-def test_the_password_of_an_sql_server_may_have_the_signs_of_a_url(tmp_path, password):
+def test_sql_password_may_contain_url_delimiters(tmp_path, password):
     url = make_url(read_url(f"mysql://u@x:{password}@h:7/db?a=b@c", tmp_path))
     assert (url.username, url.password, url.host) == ("u@x", unquote(password), "h")
 
@@ -99,6 +99,6 @@ def test_the_password_of_an_sql_server_may_have_the_signs_of_a_url(tmp_path, pas
         ("redis://:s3?cret@h/0", "in its password: write %3F"),
     ],
 )
-def test_what_is_wrong_around_a_password_is_said(tmp_path, url, said):
+def test_malformed_credentials_are_explained(tmp_path, url, said):
     with pytest.raises(ValueError, match=said):
         read_url(url, tmp_path)

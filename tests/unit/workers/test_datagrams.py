@@ -1,4 +1,4 @@
-"""What a socket sends: every datagram once and whole, those of a call in their order."""
+"""Tests for `DatagramSocket`: each datagram is sent once, intact and in order per call."""
 
 from __future__ import annotations
 
@@ -39,13 +39,13 @@ SO_NO_CHECK = 11  # asm-generic/socket.h
 
 
 def datagram(call: int, number: int, size: int) -> bytes:
-    """The `number`-th message of a call, `size` bytes or as many as it needs."""
+    """Return message `number` of a call, padded to `size` bytes."""
     head = b"ACK sip:a SIP/2.0\r\nCall-ID: %d@host\r\nCSeq: %d ACK\r\n\r\n" % (call, number)
     return head.ljust(size, b"x")
 
 
 def call_and_number(data: bytes) -> tuple[int, int]:
-    """What `datagram` was made of."""
+    """Return the call and message number that `datagram` encoded."""
     lines = data.split(b"\r\n")
     return int(lines[1][9:].partition(b"@")[0]), int(lines[2].split()[1])
 
@@ -82,7 +82,7 @@ def arrived(peer: socket.socket, count: int) -> list[bytes]:
 
 @pytest.mark.parametrize("plain", [0, 10_000])
 @pytest.mark.parametrize("count", [1, 2, 3, 40, 256, 257, 600])
-def test_each_arrives_whole_and_each_calls_in_order(ours, peers, plain, count):
+def test_datagrams_arrive_intact_and_in_order_per_call(ours, peers, plain, count):
     ours.plain = plain
     chance = random.Random(count)
     numbers: dict[int, int] = defaultdict(int)
@@ -108,8 +108,8 @@ def test_each_arrives_whole_and_each_calls_in_order(ours, peers, plain, count):
 
 
 @pytest.mark.compiled
-def test_a_refused_run_leaves_one_by_one_and_later_ones_in_segments_again(ours, peers):
-    """Segments need checksums, so that without them the kernel refuses a run."""
+def test_rejected_gso_batch_is_sent_singly_and_gso_resumes(ours, peers):
+    """UDP segmentation needs checksums, so disabling them makes the kernel reject a batch."""
     with socket.socket(fileno=os.dup(ours.fd)) as same:
 
         def send(has_checksums: bool) -> int:
@@ -129,14 +129,14 @@ def test_a_refused_run_leaves_one_by_one_and_later_ones_in_segments_again(ours, 
         assert send(has_checksums=False) == 0, "what has left in segments since is a new beginning"
 
 
-def test_what_is_no_message_arrives_as_well(ours, peers):
-    """A STUN answer has no Call-ID; an empty datagram no length that a run could end with."""
+def test_non_sip_datagrams_are_sent_too(ours, peers):
+    """A STUN response has no Call-ID, and an empty datagram cannot end a segmented batch."""
     sent = [b"\x01\x01stun", b"four", b"", b"five!", b"four"]
     ours.send([(data, to(peers[0]), 0, None) for data in sent], [])
     assert sorted(arrived(peers[0], len(sent))) == sorted(sent)
 
 
-def test_what_the_kernel_refuses_is_told_and_the_rest_arrives(ours, peers):
+def test_send_failure_is_reported_and_rest_of_batch_arrives(ours, peers):
     nowhere = address_of(b"127.0.0.1", 0)
     good: list[Outgoing] = [(datagram(n, 1, 200), to(peers[0]), 0, None) for n in range(20)]
     bad: Outgoing = (datagram(99, 1, 200), nowhere, 0, None)
@@ -146,8 +146,8 @@ def test_what_the_kernel_refuses_is_told_and_the_rest_arrives(ours, peers):
     assert sorted(arrived(peers[0], 20)) == sorted(entry[0] for entry in good)
 
 
-def test_a_full_send_buffer_is_waited_for_and_then_given_up(peers):
-    """That of UDP never fills on loopback; a connection that nobody takes has no room either."""
+def test_full_send_buffer_is_waited_for_until_timeout(peers):
+    """A UDP send buffer never fills on loopback, so use a TCP connection that is not accepted."""
     from workers.udp.datagrams import DatagramSocket
 
     with (
@@ -166,8 +166,8 @@ def test_a_full_send_buffer_is_waited_for_and_then_given_up(peers):
 
 
 @pytest.mark.compiled
-def test_sizes_that_alternate_leave_in_runs(ours, peers):
-    """All of one size first: what a peer sees of the sorting."""
+def test_alternating_sizes_are_sent_grouped_by_size(ours, peers):
+    """The peer sees the sorting: all datagrams of one size arrive first."""
     sizes = [300, 200] * 8
     outbox: list[Outgoing] = [
         (datagram(n, 1, size), to(peers[0]), 0, None) for n, size in enumerate(sizes)
@@ -183,7 +183,7 @@ def inboxes() -> list[Inbox]:
 
 @pytest.fixture
 def dispatch(inboxes: list[Inbox]) -> Dispatch:
-    """Worker 0 of two; the other one's eventfd is never written to, as it does not sleep."""
+    """Return the dispatcher of worker 0 of two. Worker 1 never sleeps, so it needs no eventfd."""
     from workers.udp.dispatch import Dispatch
 
     counters = ProcessTable.create(None, 1, ids.COUNT).counters(0)
@@ -192,7 +192,7 @@ def dispatch(inboxes: list[Inbox]) -> Dispatch:
 
 
 def of_the_other(start: bytes) -> bytes:
-    """A message whose Call-ID belongs to worker 1."""
+    """Return a message whose Call-ID belongs to worker 1."""
     number = next(n for n in range(1000) if hash_call_id(b"%d" % n) & 1)
     return start + b" SIP/2.0\r\nCall-ID: %d\r\n\r\n" % number
 
@@ -200,7 +200,7 @@ def of_the_other(start: bytes) -> bytes:
 def received(
     ours: DatagramSocket, dispatch: Dispatch, inboxes: list[Inbox]
 ) -> tuple[list[bytes], list[bytes]]:
-    """What one `receive` leaves here, and what goes to the other worker."""
+    """Call `receive` once; return the datagrams kept here and those handed to worker 1."""
     batch: list[tuple[int, bytes, int, bytes]] = []
     ours.receive(dispatch, 0, 0, batch)
     there = inboxes[1].pop(1000)
@@ -213,14 +213,14 @@ def port_of(ours: DatagramSocket) -> tuple[str, int]:
     return name
 
 
-def test_what_stands_alone_stays(ours, peers, dispatch, inboxes):
+def test_register_stays_local_and_invite_goes_to_owner(ours, peers, dispatch, inboxes):
     register, invite = of_the_other(b"REGISTER sip:a"), of_the_other(b"INVITE sip:b@a")
     for data in (register, invite):
         peers[0].sendto(data, port_of(ours))
     assert received(ours, dispatch, inboxes) == ([register], [invite])
 
 
-def test_what_goes_elsewhere_or_is_banned_keeps_nothing_behind_it(ours, peers, dispatch):
+def test_redirected_or_banned_datagram_does_not_block_later_ones(ours, peers, dispatch):
     sources, stranger = Sources.create(None, 64, unit=1_000, density=99, seed=7), "127.0.0.9"
     sources.keep_out(source_of(stranger), 9_000, 0)
     ours.guard = FloodGuard(sources, dispatch.counters, ids.FLOOD_STOPPED, ids.FLOOD_DISPLACED, int)
@@ -236,7 +236,7 @@ def test_what_goes_elsewhere_or_is_banned_keeps_nothing_behind_it(ours, peers, d
     assert received(ours, dispatch, dispatch.inboxes) == ([b"REGISTER ours"], [before])
 
 
-def test_of_a_banned_flood_only_a_few_are_searched_for_an_emergency(peers, dispatch):
+def test_only_few_banned_datagrams_are_checked_for_emergency_calls(peers, dispatch):
     from workers.udp.datagrams import stops
 
     sources, searched = Sources.create(None, 64, unit=1_000, density=99, seed=7), []
@@ -247,7 +247,7 @@ def test_of_a_banned_flood_only_a_few_are_searched_for_an_emergency(peers, dispa
     assert searched == [bytes(2_048)] * 4
 
 
-def test_a_socket_takes_as_many_as_it_is_told_and_names_its_listener(ours, peers, dispatch):
+def test_receive_honours_batch_limit_and_reports_listener(ours, peers, dispatch):
     from workers.udp.datagrams import DatagramSocket
 
     third, asked = DatagramSocket(ours.fd, 2), []
@@ -259,7 +259,7 @@ def test_a_socket_takes_as_many_as_it_is_told_and_names_its_listener(ours, peers
     assert ours.discard() == 1, "the descriptor is not its own to close"
 
 
-def test_a_backlog_spreads(ours, peers, dispatch, inboxes):
+def test_register_backlog_is_spread_across_workers(ours, peers, dispatch, inboxes):
     register = of_the_other(b"REGISTER sip:a")
     for _ in range(4 * 64):
         peers[0].sendto(register, port_of(ours))
@@ -273,7 +273,7 @@ def test_a_backlog_spreads(ours, peers, dispatch, inboxes):
     ]
 
 
-def test_a_backlog_is_of_full_batches_in_a_row_however_small(ours, peers, dispatch, inboxes):
+def test_backlog_means_consecutive_full_batches_of_any_size(ours, peers, dispatch, inboxes):
     for count in (8, 8, 7, 8, 8, 8):
         assert inboxes[1].empty
         for _ in range(count):
@@ -282,7 +282,7 @@ def test_a_backlog_is_of_full_batches_in_a_row_however_small(ours, peers, dispat
     assert len(inboxes[1].pop(99)) == 8
 
 
-def test_what_needs_state_after_all_is_handed_over(ours, peers, dispatch, inboxes):
+def test_register_that_needs_state_is_handed_to_owner(ours, peers, dispatch, inboxes):
     sockaddr = to(peers[0]).sockaddr
     register = of_the_other(b"REGISTER sip:a")
     assert dispatch.hand_over(3, sockaddr, register)
@@ -291,7 +291,7 @@ def test_what_needs_state_after_all_is_handed_over(ours, peers, dispatch, inboxe
     assert not dispatch.hand_over(3, sockaddr, b"REGISTER a\r\nCall-ID: %d\r\n\r\n" % own)
 
 
-def test_what_waits_can_be_thrown_away(ours, peers, dispatch):
+def test_discard_drops_queued_datagrams(ours, peers, dispatch):
     with socket.socket(fileno=os.dup(ours.fd)) as same:
         address = same.getsockname()
     for number in range(100):
@@ -303,7 +303,7 @@ def test_what_waits_can_be_thrown_away(ours, peers, dispatch):
     assert ours.receive(dispatch, 0, 0, batch) == 1
 
 
-def test_how_long_the_oldest_has_waited(ours, peers, dispatch, inboxes):
+def test_queue_delay_is_that_of_oldest_datagram(ours, peers, dispatch, inboxes):
     batch: list[tuple[int, bytes, int, bytes]] = []
     ours.receive(dispatch, time.time_ns(), HOUR_NS, batch)
     assert ours.waited_ns == 0
@@ -318,14 +318,14 @@ def test_how_long_the_oldest_has_waited(ours, peers, dispatch, inboxes):
     assert {received_ns for _, _, received_ns, _ in batch} == {later_ns - ours.waited_ns}
 
 
-def test_a_clock_that_was_set_is_not_believed(ours, peers, dispatch):
+def test_queue_delay_is_clamped_after_clock_step(ours, peers, dispatch):
     for now_ns, waited_ns in ((time.time_ns() + HOUR_NS, 5_000), (time.time_ns() - HOUR_NS, 0)):
         peers[0].sendto(b"REGISTER", port_of(ours))
         ours.receive(dispatch, now_ns, 5_000, [])
         assert ours.waited_ns == waited_ns
 
 
-def test_the_time_of_receipt_goes_along(ours, peers, dispatch, inboxes):
+def test_receive_timestamp_is_passed_to_owner(ours, peers, dispatch, inboxes):
     peers[0].sendto(of_the_other(b"INVITE sip:b@a"), port_of(ours))
     now_ns = time.time_ns() + 3_000_000
     ours.receive(dispatch, now_ns, HOUR_NS, [])
@@ -333,7 +333,7 @@ def test_the_time_of_receipt_goes_along(ours, peers, dispatch, inboxes):
     assert ours.waited_ns >= 3_000_000
 
 
-def test_answers_to_nat_pings_are_put_aside(ours, peers, dispatch, inboxes):
+def test_nat_ping_responses_are_collected_separately(ours, peers, dispatch, inboxes):
     head = b"SIP/2.0 404 Not Found\r\nVia: SIP/2.0/UDP 192.0.2.1:5060;branch=z9hG4bK"
     tail = b";rport=5060\r\nCall-ID: a@b\r\nCSeq: 1 OPTIONS\r\n\r\n"
     pong, other = head + b"nat0000cafe" + tail, head + b"nat0000cafe1" + tail

@@ -1,4 +1,4 @@
-"""How many connections a process may have."""
+"""Tests for the number of connections that the descriptor limit allows."""
 
 import resource
 
@@ -6,7 +6,7 @@ from workers.settings.streams import possible_connections
 from workers.system.descriptors import allow_descriptors
 
 
-def test_a_shell_that_allows_1024_descriptors_is_no_bound_for_connections():
+def test_soft_descriptor_limit_does_not_limit_connections():
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (min(hard, 1_024), hard))
     try:

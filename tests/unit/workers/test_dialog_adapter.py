@@ -1,4 +1,4 @@
-"""The calls of two nodes: each knows those of both, and every profile counts each once."""
+"""Tests for dialog replication: both nodes know every call, and profiles count it once."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ ALL = b"all\0"
 
 
 class Node:
-    """One node's table of calls, a worker on it, and what the clusterer makes of it."""
+    """One node's dialog table, with a worker's tracker and the clusterer's adapter."""
 
     def __init__(self, folder: Path, number: int, lead_ms: int = 0) -> None:
         self.number = number
@@ -73,7 +73,7 @@ class Node:
         return None if payload is None else self.adapter.body(key, payload)
 
     def take(self, key: bytes, body: bytes, before: int = 0) -> bool:
-        """What TableStore.apply does; whether it was news."""
+        """Merge `body` as `TableStore.apply` does; return True if the record changed."""
         horizon = Horizon(self.number, self.store.wall, 5, before)
         payload, stamp = self.table.snapshot(key)
         merged = joined(self.adapter.form, payload, body, horizon)
@@ -102,7 +102,7 @@ class Node:
 
 
 class Pair:
-    """Two nodes, and the call that the first has set up."""
+    """Two nodes, with helpers that set up a call on the first."""
 
     def __init__(self, folder: Path) -> None:
         self.a, self.b = Node(folder, 1), Node(folder, 2)
@@ -131,7 +131,7 @@ def pair(tmp_path: Path) -> Pair:
     return Pair(tmp_path)
 
 
-def test_a_replica_is_the_record_byte_for_byte(pair):
+def test_replica_is_byte_identical(pair):
     pair.up()
     assert pair.equal()
     assert not pair.b.hears_of(pair.a)
@@ -140,7 +140,7 @@ def test_a_replica_is_the_record_byte_for_byte(pair):
     assert pair.b.table.expires_at(KEY) == pair.a.table.expires_at(KEY)
 
 
-def test_a_call_of_either_node_is_a_member_on_both(pair):
+def test_call_of_either_node_is_in_profile_on_both(pair):
     pair.ringing()
     assert (pair.a.size(), pair.b.size()) == (1, 1)
     assert pair.b.members.list_dialogs(b"caller\0alice") == [pair.b.table.hash_of(KEY)]
@@ -152,7 +152,7 @@ def test_a_call_of_either_node_is_a_member_on_both(pair):
     assert (pair.a.size(), pair.b.size()) == (2, 2)
 
 
-def test_members_come_without_a_limit_and_once(pair):
+def test_replicated_profile_members_ignore_limit_and_count_once(pair):
     dialog = pair.up()
     for number in range(3):
         dialog.set_variable(b"n", b"%d" % number)
@@ -164,7 +164,7 @@ def test_members_come_without_a_limit_and_once(pair):
     assert (pair.b.size(), pair.b.size(b"caller\0bob")) == (0, 1)
 
 
-def test_who_is_overtaken_by_a_worker_leaves_nobody_in_a_profile(pair):
+def test_commit_that_loses_race_leaves_no_profile_member(pair):
     pair.ringing()
     body = pair.a.body()
     assert body is not None
@@ -173,7 +173,7 @@ def test_who_is_overtaken_by_a_worker_leaves_nobody_in_a_profile(pair):
     assert other.size() == 0
 
 
-def test_a_profile_that_is_not_declared_here_is_no_profile(pair):
+def test_undeclared_profile_is_ignored(pair):
     dialog = pair.up()
     record = dialog.record()
     record.profiles = [(b"other", b""), (b"all", b"x"), (b"caller", b"alice")]
@@ -182,7 +182,7 @@ def test_a_profile_that_is_not_declared_here_is_no_profile(pair):
     assert [row[0] for row in pair.b.members.counts(b"", 0)] == [b"caller\0alice"]
 
 
-def test_who_ends_it_ends_it_everywhere(pair):
+def test_bye_on_one_node_ends_dialog_on_both(pair):
     pair.up()
     found = pair.b.tracker.find(within(b"BYE", 2))
     assert found is not None
@@ -193,7 +193,7 @@ def test_who_ends_it_ends_it_everywhere(pair):
     assert pair.a.dialog().record().owner == 2, "who acted last"
 
 
-def test_a_dialog_is_owned_by_who_acted_last(pair):
+def test_dialog_is_owned_by_node_that_last_changed_it(pair):
     dialog = pair.up()
     assert dialog.record().owner == 1
     found = pair.b.tracker.find(within(b"INFO", 2))
@@ -206,7 +206,7 @@ def test_a_dialog_is_owned_by_who_acted_last(pair):
     assert pair.a.dialog().record().owner == 1
 
 
-def test_the_other_node_knows_the_invite_again(pair):
+def test_peer_matches_retransmitted_invite_to_dialog(pair):
     dialog = pair.ringing()
     again = pair.b.tracker.create(invite(), b"s:1")
     assert again is not None
@@ -215,13 +215,13 @@ def test_the_other_node_knows_the_invite_again(pair):
     assert pair.b.tracker.of_invite(response(200), b"z9hG4bKother") is None
 
 
-def test_the_answer_may_come_by_the_other_node(pair):
+def test_2xx_may_arrive_at_other_node(pair):
     pair.ringing()
     found = pair.b.tracker.of_invite(response(200), b"z9hG4bKx")
     assert found is not None
     found.answered(response(200), b"s:2", b"")
     assert pair.b.table.gauges() == (0, 1)
-    # the first one has not heard of that, and gives up what it had under way
+    # the first node has not learned of the answer and times the call out
     pair.a.pass_time(60_000)
     assert pair.a.dialog().end(DialogEvent.FAILURE, EndReason.FAILED, 408)
     assert pair.a.size() == 0
@@ -231,20 +231,20 @@ def test_the_answer_may_come_by_the_other_node(pair):
     assert (pair.a.size(), pair.b.size()) == (1, 1)
 
 
-def test_a_change_meets_another_of_the_clusterer(pair):
+def test_worker_change_conflicts_with_replicated_change(pair):
     dialog = pair.up()
     found = pair.b.tracker.find(within(b"BYE", 2))
     assert found is not None
     found.hung_up(2, 200)
     pair.a.hears_of(pair.b)
-    # a worker of the first node still holds the call as it was
+    # a worker of the first node still holds the old state of the call
     dialog.leg, dialog.from_caller = at.HEAD, True
     assert not dialog.hung_up(3, 200)
     assert dialog.state == DialogState.DELETED
     assert dialog.record().version > pair.b.dialog().record().version
 
 
-def test_a_late_answer_to_a_bye_meets_a_grave(pair):
+def test_late_bye_response_does_not_change_tombstone(pair):
     pair.up()
     found = pair.b.tracker.find(within(b"BYE", 2))
     assert found is not None
@@ -257,7 +257,7 @@ def test_a_late_answer_to_a_bye_meets_a_grave(pair):
     assert pair.equal()
 
 
-def test_a_callee_is_found_again_where_another_node_has_put_it(pair):
+def test_callee_leg_is_found_after_peer_reorders_legs(pair):
     dialog = pair.up()
     found = pair.b.tracker.find(within(b"BYE", 2))
     assert found is not None
@@ -273,7 +273,7 @@ def test_a_callee_is_found_again_where_another_node_has_put_it(pair):
     assert [leg.caller_cseq for leg in found.record().callees] == [0, 2]
 
 
-def test_an_ended_call_leaves_a_grave_until_every_node_knows(pair):
+def test_ended_call_leaves_tombstone_until_all_nodes_have_it(pair):
     dialog = pair.up()
     dialog.end(DialogEvent.TERMINATE, EndReason.MI_TERMINATION, 0)
     full = pair.a.body()
@@ -292,7 +292,7 @@ def test_an_ended_call_leaves_a_grave_until_every_node_knows(pair):
         assert node.slots.total(ids.DIALOGS_FORGOTTEN) == 0, "nobody lacks it"
 
 
-def test_graves_make_room_for_calls(tmp_path):
+def test_tombstones_are_evicted_to_make_space_for_calls(tmp_path):
     node = Node(tmp_path, 1)
     sweep = Sweep(node.tracker)
     for number in range(50):
@@ -307,7 +307,7 @@ def test_graves_make_room_for_calls(tmp_path):
     assert node.slots.total(ids.DIALOGS_FORGOTTEN) == 50
 
 
-def test_the_same_names_again_make_a_new_call_everywhere(pair):
+def test_reused_call_id_and_tag_create_new_dialog_on_all_nodes(pair):
     dialog = pair.ringing()
     dialog.failed(407)
     pair.b.hears_of(pair.a)
@@ -322,7 +322,7 @@ def test_the_same_names_again_make_a_new_call_everywhere(pair):
     assert pair.b.table.gauges() == (0, 0)
 
 
-def test_the_same_names_again_over_a_grave(pair):
+def test_reused_call_id_and_tag_replace_tombstone(pair):
     pair.ringing().failed(486)
     pair.a.bury()
     pair.b.hears_of(pair.a)
@@ -333,7 +333,7 @@ def test_the_same_names_again_over_a_grave(pair):
     assert pair.equal()
 
 
-def test_what_a_clock_that_was_put_back_makes_is_still_newer(pair):
+def test_new_dialog_wins_even_after_clock_rollback(pair):
     dialog = pair.ringing()
     dialog.failed(407)
     pair.b.hears_of(pair.a)
@@ -344,8 +344,8 @@ def test_what_a_clock_that_was_put_back_makes_is_still_newer(pair):
     assert pair.a.dialog().did == again.did
 
 
-def test_the_record_of_a_call_is_sealed_once(pair):
-    """The node that seals it writes it: what another says later of the end changes nothing."""
+def test_cdr_is_finalized_once(pair):
+    """The node that finalizes the CDR writes it; a peer's later view of the end is ignored."""
     dialog = pair.up()
     dialog.end(DialogEvent.TERMINATE, EndReason.MI_TERMINATION, 0)
     late = replace(decode(KEY, dialog.payload), version=dialog.record().version + 99, owner=2)
@@ -356,7 +356,7 @@ def test_the_record_of_a_call_is_sealed_once(pair):
     assert pair.equal()
 
 
-def test_what_a_peer_would_refuse_is_not_told(pair):
+def test_record_that_peer_would_reject_is_not_sent(pair):
     dialog = pair.up()
     odd = replace(dialog.record(), from_uri=b"sip:a\x01@b")
     payload = encode(odd)
@@ -366,14 +366,14 @@ def test_what_a_peer_would_refuse_is_not_told(pair):
     assert pair.a.slots.counters(1).get(ids.CORRUPT_RECORDS) == 2
 
 
-def test_a_record_that_cannot_be_read_is_replaced(pair):
+def test_corrupt_record_is_replaced(pair):
     assert pair.b.table.commit(KEY, 0, b"garbage", 0, 0)
     body = encode(DialogRecord(KEY, state=DialogState.EARLY, profiles=[(b"all", b"")]))
     assert pair.b.adapter.commit(KEY, pair.b.table.snapshot(KEY)[1], b"garbage", body)
     assert pair.b.size() == 1
 
 
-def test_a_member_that_was_joined_before_a_death_is_one(pair):
+def test_profile_member_added_before_crash_counts_once(pair):
     dialog = pair.a.tracker.create(invite(), b"s:1")
     assert dialog is not None
     dialog.join(b"all", b"", 0)
@@ -383,7 +383,7 @@ def test_a_member_that_was_joined_before_a_death_is_one(pair):
     assert pair.b.size() == 1
 
 
-def test_a_profile_that_is_locked_holds_up_no_call(pair):
+def test_locked_profile_does_not_block_replication(pair):
     members = pair.b.members
     stripe_at = layout.HEADER_BYTES + (members.hash_of(ALL) & 255) * layout.LINE
     members.arena.lock(stripe_at)
@@ -395,7 +395,7 @@ def test_a_profile_that_is_locked_holds_up_no_call(pair):
     assert pair.b.slots.counters(1).get(ids.LOCK_TIMEOUTS) == 2, "to join it, and to leave it"
 
 
-def test_profiles_are_full(tmp_path):
+def test_call_is_replicated_even_if_profile_table_is_full(tmp_path):
     pair = Pair(tmp_path)
     for number in range(100_000):
         with suppress(TableFull):
@@ -409,7 +409,7 @@ def test_profiles_are_full(tmp_path):
     assert pair.b.slots.counters(1).get(ids.PROFILES_FULL) == 1
 
 
-def test_a_store_of_two_tables_tells_and_scans_both(pair, tmp_path):
+def test_store_replicates_and_scans_both_tables(pair, tmp_path):
     phone = Binding(b"sip:a@192.0.2.1", b"call", 1)
     phone.version, phone.origin = 1, 1
     location = LocationAdapter(LocationTable.create(str(tmp_path / "location.table"), 64))

@@ -1,4 +1,4 @@
-"""dlg_* and profile_*: OpenSIPS' names and shapes, over real tables."""
+"""Tests for the OpenSIPS-compatible dlg_*, profile_* and b2b_* commands on real tables."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def config(config: Config) -> Config:
 
 
 class Desk:
-    """Commands over a table with a call for each name."""
+    """Control commands on a dialog table with three calls: anna, ben and carl."""
 
     def __init__(self, child: Child) -> None:
         self.child = child
@@ -94,13 +94,13 @@ def desk(child: Child) -> Desk:
     return Desk(child)
 
 
-def test_dlg_end_dlg_notes_it_and_tells_the_worker(desk):
+def test_dlg_end_dlg_marks_dialog_and_notifies_worker(desk):
     asked = {"dialog_id": "call-anna", "extra_hdrs": "X: y\\r\\nReason: Q.850\\r\\n"}
     assert desk.ask("dlg_end_dlg", **asked) == "OK"
     record = desk.record(b"anna")
     assert record.flags & at.END_WANTED
     assert record.end_reason == EndReason.MI_TERMINATION
-    assert abs(record.due - time.time()) < 60  # should the worker not hear it
+    assert abs(record.due - time.time()) < 60  # in case the worker misses the notification
     assert record.variables == {b"end_headers": b"X: y\r\nReason: Q.850\r\n"}
     assert desk.internal_messages() == [bytes([InternalMessage.DIALOG]) + record.key]
 
@@ -111,7 +111,7 @@ def joined(record: DialogRecord, here: End, there: End) -> bool:
 
 
 def join(desk: Desk, *names: bytes, as_caller: bool = False) -> list[Dialog]:
-    """The callers of two calls talk to each other, or with `as_caller` their callees."""
+    """Bridge the callers of two calls, or with `as_caller` their callees."""
     tracker = tracker_of(desk.child, HybridClock(7))
     assert tracker is not None
     calls = [tracker.open(desk.record(name).key) for name in names]
@@ -121,8 +121,8 @@ def join(desk: Desk, *names: bytes, as_caller: bool = False) -> list[Dialog]:
     return calls
 
 
-def test_a_session_is_named_after_its_older_call_and_ends_with_either(desk):
-    desk.add(b"dora", 4, ago_ms=9)  # before Anna, though it has the higher number
+def test_b2b_session_is_named_after_older_call_and_ends_with_either(desk):
+    desk.add(b"dora", 4, ago_ms=9)  # older than anna's call despite its higher number
     anna, dora = join(desk, b"anna", b"dora", as_caller=True)
     assert dora.set_variable(b"scenario", b"desk")
     (shown,) = desk.ask("b2b_list")["Tuples"]
@@ -138,7 +138,7 @@ def test_a_session_is_named_after_its_older_call_and_ends_with_either(desk):
 
 @pytest.mark.parametrize(("flag", "leaves"), [(None, b"ben"), (0, b"ben"), (1, b"anna")])
 @pytest.mark.parametrize("named", ["anna", "ben", "anna;tag-anna;bob", "ben;tag-ben;bob"])
-def test_of_two_joined_calls_who_was_there_first_is_the_first(desk, named, flag, leaves):
+def test_older_of_two_bridged_calls_is_first_entity(desk, named, flag, leaves):
     join(desk, b"anna", b"ben")
     (shown,) = desk.ask("b2b_list")["Tuples"]
     anna, ben = "call-anna;tag-anna;bob", "call-ben;tag-ben;bob"
@@ -146,7 +146,7 @@ def test_of_two_joined_calls_who_was_there_first_is_the_first(desk, named, flag,
     assert (shown["state"], sides) == (BRIDGED, [(anna, ben, SERVER), (ben, anna, SERVER)])
     call = {"dialog_id": f"call-{named}", "new_uri": "sip:dora@example.com"}
     assert desk.ask("b2b_bridge", **call, flag=flag) == "OK"
-    if flag is None and ";" in named:  # this side of the two
+    if flag is None and ";" in named:  # the ID names a specific leg
         leaves = named.partition(";")[0].encode()
     (moved,) = (each for each in map(desk.record, (b"anna", b"ben")) if each.plan)
     assert moved.call_id == b"call-" + leaves
@@ -165,7 +165,7 @@ def test_of_two_joined_calls_who_was_there_first_is_the_first(desk, named, flag,
         (DialogState.CONFIRMED, 9, False),
     ],
 )
-def test_a_call_that_rings_is_ended_by_the_node_that_has_its_invite(desk, state, owner, stays):
+def test_early_dialog_is_ended_by_node_that_has_its_invite(desk, state, owner, stays):
     desk.add(b"dora", 4, state, owner)
     assert desk.ask("dlg_end_dlg", dialog_id="call-dora") == "OK"
     record = desk.record(b"dora")
@@ -175,7 +175,7 @@ def test_a_call_that_rings_is_ended_by_the_node_that_has_its_invite(desk, state,
     assert desk.internal_messages() == [bytes([InternalMessage.DIALOG]) + record.key] * (not stays)
 
 
-def test_the_end_of_a_call_wins_over_what_its_node_has_said_by_a_fast_clock(desk):
+def test_dlg_end_dlg_wins_over_version_from_fast_peer_clock(desk):
     desk.add(b"dora", 4, DialogState.EARLY, 9)
     call = desk.record(b"dora")
     call.version = HybridClock().tick(int(time.time() + 30) * 1_000, 0)
@@ -184,7 +184,7 @@ def test_the_end_of_a_call_wins_over_what_its_node_has_said_by_a_fast_clock(desk
     assert desk.record(b"dora").version > call.version
 
 
-def test_a_call_that_its_node_changes_meanwhile_is_ended_all_the_same(desk, monkeypatch):
+def test_dlg_end_dlg_retries_after_concurrent_change(desk, monkeypatch):
     desk.add(b"dora", 4, DialogState.EARLY, 9)
     call, want_end = desk.record(b"dora"), dialog_base.want_end
 
@@ -198,7 +198,7 @@ def test_a_call_that_its_node_changes_meanwhile_is_ended_all_the_same(desk, monk
     assert desk.record(b"dora").flags & at.END_WANTED
 
 
-def test_of_two_operators_who_move_a_side_at_once_one_is_refused(desk, monkeypatch):
+def test_one_of_two_concurrent_b2b_bridge_commands_is_rejected(desk, monkeypatch):
     def overtaken(_: int) -> str:
         monkeypatch.undo()
         assert desk.ask("b2b_bridge", dialog_id="call-anna", new_uri="sip:first@x.y") == "OK"
@@ -209,13 +209,13 @@ def test_of_two_operators_who_move_a_side_at_once_one_is_refused(desk, monkeypat
     assert b"sip:first@x.y" in desk.record(b"anna").plan
 
 
-def test_what_is_done_with_calls_is_counted_in_the_row_of_who_does_it(desk):
+def test_dialog_counters_go_to_row_of_acting_process(desk):
     call = tracker_of(desk.child, HybridClock()).create(invite(1), b"s:1")
     rows = [desk.child.tables.slots.counters(slot) for slot in (0, desk.child.slot)]
     assert (call is not None, [each.get(PROCESSED_DIALOGS) for each in rows]) == (True, [0, 1])
 
 
-def test_of_calls_under_one_name_the_first_is_meant(desk):
+def test_ambiguous_call_id_selects_first_call(desk):
     desk.add(b"anna", 9, tag=b"of a transfer")
     desk.add(b"zoe", 8, tag=b"of a transfer")
     desk.add(b"zoe", 7)
@@ -227,14 +227,14 @@ def test_of_calls_under_one_name_the_first_is_meant(desk):
         assert desk.record(name.encode()).flags & at.END_WANTED
 
 
-def test_a_new_call_without_room_for_its_variables_keeps_no_place(desk):
+def test_scenario_with_oversized_context_leaves_no_dialog(desk):
     asked = {"scenario_id": "desk", "entity1": "a,sip:a@example.com,Ann", "entity2": "b,sip:b@x.y"}
     assert desk.refused("b2b_trigger_scenario", **asked, context=f"a={'x' * 70_000}")[0] == 503
     assert len(desk.ask("dlg_list")["Dialogs"]) == 3
 
 
 @pytest.mark.parametrize("renegotiates", [False, True])
-def test_who_is_moved_makes_an_offer_if_the_file_says_so(child, renegotiates):
+def test_bridged_party_renegotiates_if_configured(child, renegotiates):
     dialog = child.config.dialog.model_copy(update={"renegotiate": renegotiates})
     child.config = child.config.model_copy(update={"dialog": dialog})
     desk = Desk(child)
@@ -263,7 +263,7 @@ def test_who_is_moved_makes_an_offer_if_the_file_says_so(child, renegotiates):
 @pytest.mark.parametrize(
     ("content", "told"), [("dialogs", "yes"), ("profiles", "yes"), ("limits", "no")]
 )
-def test_a_profile_counts_calls_of_other_nodes_where_these_tell_of_them(desk, content, told):
+def test_profile_is_shown_as_replicated_if_peers_share_it(desk, content, told):
     pair = {"bind": "tcp://127.0.0.1", "peers": {2: "tcp://127.0.0.2"}, "contents": [content]}
     cluster = ClusterSettings.model_validate(pair)
     desk.child.config = desk.child.config.model_copy(update={"cluster": cluster})
@@ -271,13 +271,13 @@ def test_a_profile_counts_calls_of_other_nodes_where_these_tell_of_them(desk, co
 
 
 @pytest.mark.parametrize("shown", ['Anna"', "Anna\\", "An\nna"])
-def test_what_would_not_stay_between_its_quotes_is_no_name(shown):
+def test_display_name_that_breaks_quoting_is_rejected(shown):
     assert party("client1", "1,sip:ben@example.com,Anna").shown(b"") == b'"Anna" <>'
     with pytest.raises(CommandError, match="Bad format for client1"):
         party("client1", f"1,sip:ben@example.com,{shown}")
 
 
-def test_steps_of_a_call_are_in_the_log_at_level_debug(child, lines):
+def test_dialog_state_changes_are_logged_at_debug_level(child, lines):
     desk = Desk(child)
     tracker = tracker_of(child, HybridClock())
     assert tracker is not None
@@ -300,7 +300,7 @@ def test_steps_of_a_call_are_in_the_log_at_level_debug(child, lines):
         assert f" to_tag={shown} " in lines[-1]
 
 
-def test_who_ends_many_calls_gives_a_sign_of_life_after_each(desk, monkeypatch):
+def test_profile_end_dlgs_sends_heartbeat_after_each_call(desk, monkeypatch):
     for name in ("anna", "ben", "carl"):
         desk.ask("dlg_set_profile", dlg_id=f"call-{name}", profile="all")
     ended = []
@@ -309,7 +309,7 @@ def test_who_ends_many_calls_gives_a_sign_of_life_after_each(desk, monkeypatch):
     assert (ended[0], ended[-3:]) == (0, [1, 1, 1]), "and while it looks for them"
 
 
-def test_what_has_no_room_in_a_call_is_refused_and_changes_nothing(desk):
+def test_oversized_variable_or_headers_are_rejected_without_change(desk):
     long = "x" * 70_000
     variable = {"dlg_val_name": "a", "dlg_val_value": long, "DID": "call-anna"}
     assert desk.refused("dlg_push_var", **variable) == (-32_602, "No room for the variable")
@@ -318,18 +318,18 @@ def test_what_has_no_room_in_a_call_is_refused_and_changes_nothing(desk):
     assert (desk.record(b"anna").flags & at.END_WANTED, desk.internal_messages()) == (0, [])
 
 
-def test_without_gateways_there_is_no_profile_of_them(desk):
+def test_gateway_profile_is_not_listed_without_gateways(desk):
     assert desk.ask("list_all_profiles") == {"Profiles": [{"name": "all", "has value": False}]}
 
 
-def test_a_call_is_listed_before_anybody_has_answered_and_whatever_its_bytes(desk):
+def test_unanswered_call_with_non_utf_8_call_id_is_listed(desk):
     record = DialogRecord(key_of(b"call-\xff", b"a"), 7, 16, 4, DialogState.UNCONFIRMED)
     assert desk.table.commit(record.key, 0, encode(record), 2**31, 0)
     shown = desk.ask("dlg_list", callid="call-\\xff")["Dialog"]
     assert (shown["callee_cseq"], shown["CALLEES"]) == ("0", [])
 
 
-def test_of_one_call_the_caller_stays_however_it_is_named(desk):
+def test_b2b_bridge_keeps_caller_for_any_form_of_dialog_id(desk):
     for named in ("call-anna", "call-ben;tag-ben;bob"):
         assert desk.ask("b2b_bridge", dialog_id=named, new_uri="sip:d@example.com") == "OK"
     assert desk.ask("b2b_bridge", dialog_id="call-carl", new_uri="sip:d@x.y", flag=1) == "OK"
@@ -337,7 +337,7 @@ def test_of_one_call_the_caller_stays_however_it_is_named(desk):
     assert [plan.is_caller for plan in plans] == [0, 0, 1], "who leaves"
 
 
-def test_a_call_that_is_two_to_us_is_a_session(desk):
+def test_b2bua_call_is_listed_as_b2b_session(desk):
     call = desk.record(b"ben")
     call.hidden = listed([(b"", BETWEEN)])
     assert desk.table.commit(call.key, desk.table.snapshot(call.key)[1], encode(call), 2**31, 0)

@@ -1,4 +1,4 @@
-"""The timekeeper's part in calls: whose record is written, which worker is told, and when."""
+"""Tests for the timekeeper's dialog work: writing CDRs and notifying workers of timers."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ NOW = 1_700_000_000
 
 
 def configured(folder: Path, **dialog: object) -> Config:
-    """Calls are tracked, and each has its line in a file."""
+    """Return a configuration with dialog tracking and a CDR file."""
     given = {"enabled": True, "capacity": 100, "cdr_file": folder / "cdr", **dialog}
     node = NodeSettings(id=7, runtime_dir=folder)
     return Config.model_validate({"node": node, "location": {"capacity": 100}, "dialog": given})
@@ -61,7 +61,7 @@ def config(tmp_path: Path) -> Config:
 
 
 class Node:
-    """A timekeeper, and a worker that has calls."""
+    """Timekeeper together with a worker's dialog tracker."""
 
     def __init__(self, child: Child) -> None:
         self.child = child
@@ -81,12 +81,12 @@ class Node:
         return dialog
 
     def tick(self, seconds: int) -> int:
-        """How many calls there are some seconds later."""
+        """Tick at `seconds` after `NOW` and return the number of dialogs in the table."""
         self.keeper.tick(float(seconds), (NOW + seconds) * 1_000)
         return self.table.count
 
     def told(self) -> list[bytes]:
-        """What the workers hear."""
+        """Return the internal messages that the workers have received."""
         tables = self.child.tables
         rows = [row for each in tables.places.at_work() for row in tables.inbox(each).pop(100)]
         return [data for listener, _, _, data in rows if listener == INTERNAL_LISTENER]
@@ -97,9 +97,9 @@ def node(child: Child) -> Node:
     return Node(child)
 
 
-def test_ended_calls_are_written_and_then_forgotten(node, lines, monkeypatch):
-    monkeypatch.setattr("workers.timekeeper.sweep_schedule.BUCKETS", 1)  # as in a table of many
-    synced: list[tuple[int, int]] = []  # bytes, and calls in the table
+def test_ended_calls_get_cdr_and_are_then_removed(node, lines, monkeypatch):
+    monkeypatch.setattr("workers.timekeeper.sweep_schedule.BUCKETS", 1)  # as in a large table
+    synced: list[tuple[int, int]] = []  # file size and dialog count at each sync
     monkeypatch.setattr(
         os, "fdatasync", lambda fd: synced.append((os.fstat(fd).st_size, node.table.count))
     )
@@ -118,20 +118,21 @@ def test_ended_calls_are_written_and_then_forgotten(node, lines, monkeypatch):
     assert ("price" in said, "secret" in said, node.told()) == (True, False, [])
 
 
-def test_a_call_that_a_dead_timekeeper_has_written_is_not_written_again(node):
+def test_cdr_written_by_crashed_timekeeper_is_not_repeated(node):
     first, second, file = node.ended(), node.call(3), CdrFile(node.child.config.dialog.cdr_file)
     assert second.end(DialogEvent.TERMINATE, EndReason.MI_TERMINATION, 0)
     assert file.append([call_detail(first.record(), [])])
     assert node.tick(5) == 0
     assert dids_at_end(file.path) == [each.record().whole_did for each in (first, second)]
     assert node.child.tables.slots.total(counters.CDR_WRITTEN) == 1
-    adopted = replace(first.record(), counter=AS_OPENSIPS | 7)  # whose did is written otherwise
+    # OpenSIPS dialog IDs have another format
+    adopted = replace(first.record(), counter=AS_OPENSIPS | 7)
     assert all(node.keeper._lifetimes._write(file, [adopted]) for _ in range(2))
     assert dids_at_end(file.path)[2:] == [adopted.whole_did]
 
 
-def test_many_calls_are_seen_to_in_stretches_with_signs_of_life_between(node, pauses, monkeypatch):
-    """Also by who looks for those that have begun."""
+def test_many_calls_are_processed_in_batches_with_heartbeats(node, pauses, monkeypatch):
+    """The scan for newly started calls sends heartbeats too."""
     monkeypatch.setattr("workers.timekeeper.webhook.RECORDS", 1)
     for number in range(90):
         assert node.call(number).end(DialogEvent.TERMINATE, EndReason.MI_TERMINATION, 0)
@@ -147,10 +148,10 @@ def test_many_calls_are_seen_to_in_stretches_with_signs_of_life_between(node, pa
 
 
 @pytest.mark.parametrize(("is_crowded", "graves"), [(False, [10, 1]), (True, [100, 100])])
-def test_long_walks_go_on_in_stretches_and_fast_where_room_is_wanted(
+def test_long_sweeps_run_in_batches_and_faster_when_table_is_full(
     child, pauses, is_crowded, graves, monkeypatch
 ):
-    """While nothing changes, one stretch a second."""
+    """While nothing changes, one batch runs per second."""
     monkeypatch.setattr(Config, "replicates", lambda self, content: True)
     child.tables.cluster = ClusterPage.create(None, 7)
     node, done = Node(child), Counter()
@@ -170,8 +171,8 @@ def test_long_walks_go_on_in_stretches_and_fast_where_room_is_wanted(
     assert done == {"graves": 1, "members": 1}, "a walk that has ended does not begin again"
 
 
-def test_a_call_that_somebody_changes_meanwhile_is_not_written(node):
-    """A late 2xx may bring it back to life."""
+def test_cdr_is_not_written_for_concurrently_changed_call(node):
+    """A late 2xx may revive the call."""
     dialog, lifetimes = node.ended(), node.keeper._lifetimes
     lifetimes.tracker.store.set_time((NOW + 5) * 1_000)
     lifetimes.due_ended(lifetimes.tracker.open(dialog.key))
@@ -181,7 +182,7 @@ def test_a_call_that_somebody_changes_meanwhile_is_not_written(node):
     assert node.child.tables.slots.total(counters.CDR_WRITTEN) == 0
 
 
-def test_a_call_whose_record_cannot_be_written_waits_and_stays_ended(child, tmp_path, lines):
+def test_call_stays_ended_in_table_while_cdr_cannot_be_written(child, tmp_path, lines):
     child.config = configured(tmp_path, cdr_file=tmp_path)
     node = Node(child)
     dialog, failures = node.ended(), []
@@ -195,7 +196,7 @@ def test_a_call_whose_record_cannot_be_written_waits_and_stays_ended(child, tmp_
     assert not dialog.is_live
 
 
-def test_without_a_file_the_log_tells_of_ended_calls(child, tmp_path, lines):
+def test_ended_calls_are_logged_without_cdr_file(child, tmp_path, lines):
     child.config = configured(tmp_path, cdr_file=None)
     node = Node(child)
     did = node.ended().record().whole_did
@@ -204,7 +205,7 @@ def test_without_a_file_the_log_tells_of_ended_calls(child, tmp_path, lines):
 
 
 @pytest.mark.parametrize("acts", [True, False])
-def test_ended_calls_are_in_the_history_of_all_nodes_by_the_one_that_acts(child, acts):
+def test_active_node_adds_ended_calls_to_history_of_all_nodes(child, acts):
     page = child.tables.cluster = ClusterPage.create(None, 7, ("east",))
     page.set_tag(b"east", 1, acts)
     child.clusterer = Mailbox.open(4_096)
@@ -215,7 +216,7 @@ def test_ended_calls_are_in_the_history_of_all_nodes_by_the_one_that_acts(child,
     assert missed.end(DialogEvent.TERMINATE, EndReason.MI_TERMINATION, 0)
     calls = [node.ended(tag=b"east").call_id, missed.call_id]
     assert node.call(5, tag=b"east").is_live
-    node.tick(5), node.tick(60)  # then somebody has to look at that one
+    node.tick(5), node.tick(60)  # by then the live call's timer is due
     found = [Commands(child).call("history", [each.decode()])["events"] for each in calls]
     assert ["talked for" in events[0]["event"] for events in found if events] == [
         True,
@@ -225,7 +226,7 @@ def test_ended_calls_are_in_the_history_of_all_nodes_by_the_one_that_acts(child,
     assert {(each.call_id, each.node) for each in told} == {(each, 7) for each in calls * acts}
 
 
-def test_its_worker_sees_to_a_call_and_to_its_byes(node):
+def test_due_call_is_handed_to_its_worker(node):
     up = node.call(2)
     assert node.tick(59) == 1
     assert node.told() == []
@@ -236,15 +237,15 @@ def test_its_worker_sees_to_a_call_and_to_its_byes(node):
 @pytest.mark.parametrize(
     ("flag", "patience_s"), [(BYES_OPEN, BYE_PATIENCE_S), (MEDIA, MEDIA_PATIENCE_S)]
 )
-def test_a_call_waits_for_the_answers_to_its_byes_and_of_its_engine(node, flag, patience_s):
+def test_ended_call_waits_for_bye_and_media_relay_responses(node, flag, patience_s):
     dialog = node.ended(flag)
     assert [node.tick(seconds) for seconds in (3, patience_s - 1)] == [1, 1]
     assert node.told() == [bytes([InternalMessage.DIALOG]) + dialog.key] * 2
     assert node.tick(patience_s) == 0
 
 
-def test_what_dead_writers_have_left_is_taken_back_and_counted(node, tmp_path):
-    """Locks, and room that they had just taken."""
+def test_leaks_of_crashed_writers_are_recovered_and_counted(node, tmp_path):
+    """The leaks are locks and newly allocated slots."""
     tables = node.child.tables
     tables.scripts = {"a": ScriptRecords.create(str(tmp_path / "a.table"), 100, seed=7)}
     written = (tables.location, tables.dialogs, tables.scripts["a"])
@@ -256,7 +257,7 @@ def test_what_dead_writers_have_left_is_taken_back_and_counted(node, tmp_path):
     assert [tables.slots.total(column) for column in columns] == [2, 2]
 
 
-def test_a_sample_of_the_day_has_all_calls_and_each_phone_s_user_once(node, lines):
+def test_day_sample_counts_all_calls_and_each_aor_once(node, lines):
     ringing = node.tracker.create(invite(3), b"s:1")
     ringing.provisional(response(180, number=3), b"s:2", b"192.0.2.2:5060")
     node.call(1)
@@ -271,7 +272,7 @@ def test_a_sample_of_the_day_has_all_calls_and_each_phone_s_user_once(node, line
     assert 'curves not written reason="Is a directory"' in lines[-1]
 
 
-def test_the_day_is_looked_at_every_ten_seconds_and_written_when_it_is_different(child):
+def test_day_samples_are_checked_every_10_s_and_written_on_change(child):
     day, path, found = DayKeeper(child), child.config.node.runtime_dir / DAY, []
     for seconds, failed in ((0, 0), (9, 2), (10, 1), (20, 0)):
         day.failures += failed
@@ -281,14 +282,14 @@ def test_the_day_is_looked_at_every_ten_seconds_and_written_when_it_is_different
     assert found == [[[NOW, 0, 0, 0]], [], [[NOW, 0, 0, 3]], []]
 
 
-def test_a_sample_is_of_five_minutes_and_stays_for_a_day_whoever_dies(child):
+def test_five_minute_samples_are_kept_for_a_day_across_restarts(child):
     for seconds in (0, 299, 300, 86_400):
         DayKeeper(child).tick(NOW + seconds)
     kept = samples_in(child.config.node.runtime_dir / DAY)
     assert [begun - NOW for begun, *_ in kept] == [300, 86_400]
 
 
-def test_a_new_revision_holds_from_its_commit_on(node, tmp_path):
+def test_new_revision_takes_effect_on_commit(node, tmp_path):
     node.ended()
     later = copy(node.child)
     later.config = configured(tmp_path, delete_delay=30)
@@ -297,7 +298,7 @@ def test_a_new_revision_holds_from_its_commit_on(node, tmp_path):
     assert [node.tick(seconds) for seconds in (29, 30)] == [1, 0]
 
 
-def test_who_has_left_without_a_word_is_in_no_profile(node, lines):
+def test_orphaned_profile_members_are_removed(node, lines):
     dialog = node.call()
     assert dialog.join(b"all", b"", 0)
     node.tracker.store.remove(dialog.key, dialog.stamp)
@@ -307,8 +308,8 @@ def test_who_has_left_without_a_word_is_in_no_profile(node, lines):
     assert any("members of profiles removed" in line for line in lines)
 
 
-def test_another_node_s_calls_are_looked_at_soon_after_its_end(child):
-    """By then it is known here what it had begun."""
+def test_calls_of_failed_node_are_checked_shortly_after_failover(child):
+    """The delay lets that node's last changes arrive first."""
     page = child.tables.cluster = ClusterPage.create(None, 7, ("east",))
     node = Node(child)
     node.ended(tag=b"east")
@@ -318,7 +319,7 @@ def test_another_node_s_calls_are_looked_at_soon_after_its_end(child):
 
 
 @pytest.mark.parametrize("mode", ["realtime", "delayed"])
-def test_a_call_is_forgotten_once_every_node_and_the_database_know_its_end(child, tmp_path, mode):
+def test_tombstone_is_removed_once_all_nodes_and_database_have_it(child, tmp_path, mode):
     pair = {"bind": "tcp://127.0.0.1", "peers": {2: "tcp://127.0.0.2"}, "contents": ["dialogs"]}
     cluster = {"cluster": ClusterSettings.model_validate(pair)}
     child.config = configured(tmp_path, db_mode=mode).model_copy(update=cluster)

@@ -1,4 +1,4 @@
-"""Rows of calls: what is loaded of them, whose state counts, and when they are written anew."""
+"""Tests for dialog rows in the database: loading, conflict resolution and rewriting."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def config(config: Config) -> Config:
 
 @pytest.fixture
 def mirror(child: Child, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[DialogMirror]:
-    """Of a node that shares its calls alone; the time stands still."""
+    """Yield the mirror of a node that replicates only dialogs, with time frozen."""
     now, tables = time.time(), child.tables
     monkeypatch.setattr(time, "time", lambda: now)
     monkeypatch.setattr(Config, "replicates", lambda _, content: content == "dialogs")
@@ -55,7 +55,7 @@ def mirror(child: Child, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Ite
 
 
 def call(second: int = 0, number: int = 1, node: int = 7) -> DialogRecord:
-    """One that is up, as it was changed so long from now."""
+    """Return a confirmed dialog that was last changed `second` seconds from now."""
     now = int(time.time())
     made = DialogRecord(key_of(b"call%d" % number, b"a"), node, 1, number, state=UP)
     made.owner, made.version, made.timeout_at = node, version_at(now + second), now + 600
@@ -76,12 +76,12 @@ def insert(mirror: DialogMirror, record: DialogRecord, **changed: Any) -> None:
 
 
 def versions(mirror: DialogMirror) -> list[int]:
-    """Those in the database when all has been written."""
+    """Flush pending writes and return the dialog versions in the database."""
     mirror.flush()
     return [version_of({"vars": each}) for each in execute(mirror, "SELECT vars FROM dialog")]
 
 
-def test_calls_that_are_up_are_loaded_with_all_that_counts_them(mirror):
+def test_confirmed_dialogs_are_loaded_with_gauges_and_profiles(mirror):
     table, now = mirror.table, int(time.time())
     damaged, theirs, ended = call(), call(80_000, 2, node=9), call(0, 3)
     ended.state = DialogState.DELETED
@@ -99,9 +99,7 @@ def test_calls_that_are_up_are_loaded_with_all_that_counts_them(mirror):
     ("basis", "ours", "later", "counts"),
     [(-200, -150, 0, True), (-50, -50, 0, True), (-50, -50, 1, False), (-200, -50, 0, False)],
 )
-def test_what_opensips_has_changed_counts_unless_the_call_has_gone_on_since_the_start(
-    mirror, basis, ours, later, counts
-):
+def test_opensips_change_wins_unless_dialog_changed_since_start(mirror, basis, ours, later, counts):
     known = call(ours, node=9)
     known.version += later
     keep(mirror, known), insert(mirror, call(basis, node=9), timeout=known.timeout_at + 7)
@@ -110,7 +108,7 @@ def test_what_opensips_has_changed_counts_unless_the_call_has_gone_on_since_the_
     assert (found.timeout_at - known.timeout_at, found.node) == (7 if counts else 0, 9)
 
 
-def test_a_call_has_one_row_with_what_the_table_says_whatever_others_have_left(mirror):
+def test_dialog_has_exactly_one_row_that_matches_table(mirror):
     keep(mirror, known := call(-9))
     insert(mirror, known), insert(mirror, known, dlg_id=1), mirror.compare()
     assert versions(mirror) == [known.version]
@@ -123,10 +121,10 @@ def test_a_call_has_one_row_with_what_the_table_says_whatever_others_have_left(m
     assert versions(mirror) == [known.version], "it has a row, so nobody has ended it"
 
 
-def test_rows_are_written_anew_once_when_that_is_asked_for(mirror):
+def test_rows_are_rewritten_once_on_request(mirror):
     keep(mirror, call()), insert(mirror, call())
     for number in (2, 3):
-        insert(mirror, call(90_000, number))  # of a wrong clock
+        insert(mirror, call(90_000, number))  # written with a wrong clock
     written = []
     for is_asked in (False, True, False):
         mirror.rewrite |= is_asked
@@ -135,7 +133,7 @@ def test_rows_are_written_anew_once_when_that_is_asked_for(mirror):
     assert (written, versions(mirror)) == ([0, 1, 1], [call().version])
 
 
-def test_a_call_that_somebody_holds_is_named_and_its_row_stays(mirror, lines):
+def test_locked_dialog_is_logged_and_its_row_kept(mirror, lines):
     table, row = mirror.table, call()
     insert(mirror, row)
     table.acquire(table.hash_of(row.key) & table.stripe_mask)
@@ -146,7 +144,7 @@ def test_a_call_that_somebody_holds_is_named_and_its_row_stays(mirror, lines):
     assert versions(mirror) == [row.version]
 
 
-def test_letters_that_are_refused_keep_no_call_out(mirror):
+def test_dialog_is_stored_even_if_database_rejects_its_characters(mirror):
     judge = "WHEN NEW.callee_contact LIKE '%ü%' BEGIN SELECT RAISE(ABORT, 'no'); END"
     execute(mirror, f"CREATE TRIGGER judge BEFORE INSERT ON dialog {judge}")
     spoken = call()
@@ -155,7 +153,7 @@ def test_letters_that_are_refused_keep_no_call_out(mirror):
     assert versions(mirror) == [spoken.version]
 
 
-def test_a_table_that_does_not_fit_is_named_once_each_time(mirror, lines):
+def test_unusable_table_is_logged_once_per_outage(mirror, lines):
     for second in (1, 2):
         mirror.compare(), execute(mirror, "ALTER TABLE dialog RENAME TO gone")
         keep(mirror, known := call(second)), mirror.note([known.key])
@@ -166,13 +164,13 @@ def test_a_table_that_does_not_fit_is_named_once_each_time(mirror, lines):
         execute(mirror, "ALTER TABLE gone RENAME TO dialog")
 
 
-def test_a_call_that_opensips_has_changed_is_later_than_it_was_whatever_the_clock_says(mirror):
+def test_opensips_change_gets_higher_version_regardless_of_clock(mirror):
     keep(mirror, known := call(50)), insert(mirror, known, timeout=known.timeout_at + 7)
     mirror.compare()
     assert decode(known.key, mirror.table.snapshot(known.key)[0]).version > known.version
 
 
-def test_a_row_brings_back_no_call_that_has_begun_in_this_table_and_is_gone(mirror):
+def test_stale_row_does_not_revive_locally_ended_dialog(mirror):
     vouch(mirror.table, time.time() - 50)
     ended, earlier, theirs, damaged = (call(0, n, 9 if n == 2 else 7) for n in range(4))
     theirs.owner = 7
@@ -184,18 +182,18 @@ def test_a_row_brings_back_no_call_that_has_begun_in_this_table_and_is_gone(mirr
     assert (mirror.compare(), mirror.table.snapshot(ended.key)[0]) == (3, None)
 
 
-def test_a_call_whose_row_went_while_this_node_was_stopped_has_ended(mirror):
+def test_dialog_whose_row_was_deleted_during_downtime_has_ended(mirror):
     table, (ended, held), later = mirror.table, (call(-1, n) for n in (1, 2)), call(0, 3)
     mirror.left = later.version
     keep(mirror, held), table.acquire(table.hash_of(held.key) & table.stripe_mask)
     assert mirror.difference(held.key, encode(held)) is None
     table.arena.unlock(table.stripe_at(table.hash_of(held.key)))
-    keep(mirror, later), mirror.difference(later.key, encode(call(-1, 3)))  # it changes just now
+    keep(mirror, later), mirror.difference(later.key, encode(call(-1, 3)))  # changed concurrently
     keep(mirror, ended), mirror.note_all()
     assert (versions(mirror), table.count) == ([later.version], 1)
 
 
-def test_a_call_that_is_too_large_for_a_row_is_named(mirror, lines, monkeypatch):
+def test_dialog_too_large_for_row_is_logged(mirror, lines, monkeypatch):
     def too_large(_: DialogRecord) -> None:
         raise CorruptRecord("too large")
 

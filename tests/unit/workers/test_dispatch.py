@@ -1,4 +1,4 @@
-"""Whose a datagram is while calls of workers that have handed over are under way."""
+"""Tests for routing datagrams to workers while previous workers are draining calls."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ OURS, THEIRS, BEFORE = 0, 1, 5
 
 
 class Post:
-    """Worker 0 of two, and the one in place 5 who was there before."""
+    """Dispatcher of worker 0 of two, with a draining worker at position 5."""
 
     def __init__(self) -> None:
         self.inboxes = [Inbox.create(None, 65_536), Inbox.create(None, 65_536), None]
@@ -47,11 +47,11 @@ class Post:
 
     def precede(self, listeners: tuple[int, ...] = (3, 0, -1)) -> None:
         elder = Predecessor(BEFORE, self.kept, self.before, listeners)
-        eldest = Predecessor(BEFORE + 1, DrainingCalls.create(), self.before, ())  # keeps none
+        eldest = Predecessor(BEFORE + 1, DrainingCalls.create(), self.before, ())  # has no calls
         self.dispatch.precede([eldest, elder])
 
     def gets(self, data: bytes, listener: int = 0) -> int:
-        """Which place gets a datagram that came in by a listener."""
+        """Return the position of the worker that gets a datagram received on `listener`."""
         if not self.dispatch.pass_on(listener, b"address", 9, data):
             return OURS
         for place, inbox in ((THEIRS, self.inboxes[1]), (BEFORE, self.before)):
@@ -64,13 +64,13 @@ class Post:
 
 
 def invite(parity: int) -> tuple[bytes, int]:
-    """A message of a call that belongs to the worker with this number, and its hash."""
+    """Return an INVITE that belongs to worker `parity`, and its Call-ID hash."""
     number = next(n for n in range(1_000) if hash_call_id(b"%d" % n) & 1 == parity)
     return b"INVITE sip:a@b SIP/2.0\r\nCall-ID: %d\r\n\r\n" % number, hash_call_id(b"%d" % number)
 
 
 @pytest.mark.parametrize("owner", [OURS, THEIRS])
-def test_a_call_that_is_kept_goes_back_by_its_keepers_number_of_the_listener(owner):
+def test_draining_call_goes_to_old_worker_with_its_listener_number(owner):
     post = Post()
     data, call = invite(owner)
     post.precede()
@@ -90,7 +90,7 @@ def test_a_call_that_is_kept_goes_back_by_its_keepers_number_of_the_listener(own
     assert post.gets(data) == owner
 
 
-def test_who_sleeps_is_woken_at_once_for_a_request_that_is_handed_over():
+def test_sleeping_worker_is_woken_for_handed_over_request():
     post, bell = Post(), os.eventfd(0, os.EFD_NONBLOCK)
     counters = post.slots.counters(0)
     dispatch = Dispatch(0, Shards.create(None, 2), post.inboxes, [-1, bell], counters)
@@ -101,7 +101,7 @@ def test_who_sleeps_is_woken_at_once_for_a_request_that_is_handed_over():
     os.close(bell)
 
 
-def test_what_another_worker_gets_is_counted_and_what_finds_no_room():
+def test_handoffs_and_inbox_overflows_are_counted():
     post, data = Post(), invite(THEIRS)[0].ljust(6_000, b"x")
     assert all(post.dispatch.pass_on(0, b"address", 9, data) for _ in range(20))
     assert post.inboxes[1] is not None
@@ -113,7 +113,7 @@ def test_what_another_worker_gets_is_counted_and_what_finds_no_room():
     ]
 
 
-def test_a_place_that_nobody_has_been_in_is_ours():
+def test_call_mapped_to_unused_worker_position_stays_local():
     post = Post()
     post.dispatch.shards.spread([2])
     assert post.gets(invite(THEIRS)[0]) == OURS
@@ -121,10 +121,10 @@ def test_a_place_that_nobody_has_been_in_is_ours():
     assert post.gets(invite(THEIRS)[0]) == OURS
 
 
-# -- What one process tells a worker arrives in that worker's inbox, or is refused ----------------
+# -- Internal messages reach the worker's inbox or are rejected -----------------------------------
 
 
-def test_an_errand_wakes_a_sleeping_worker(child):
+def test_internal_message_wakes_sleeping_worker(child):
     child.inbox_eventfds = [os.eventfd(0, os.EFD_NONBLOCK) for _ in child.tables.inboxes]
     assert child.tables.inbox(1).announce_sleep()
     assert send_internal(child, 1, 3, b"do it")
@@ -134,21 +134,21 @@ def test_an_errand_wakes_a_sleeping_worker(child):
         os.close(fd)
 
 
-def test_a_call_has_one_worker(child):
+def test_internal_message_goes_to_owner_of_call(child):
     for call_id in (b"a@b", b"c", b"d-e-f"):
         owner = child.tables.shards.owner(hash_call_id(call_id))
         assert send_to_owner(child, call_id, 1, call_id)
         assert [data for *_, data in child.tables.inbox(owner).pop(10)] == [b"\x01" + call_id]
 
 
-def test_a_full_inbox_refuses(child):
+def test_full_inbox_rejects_message(child):
     sent = 0
     while send_internal(child, 0, 1, b"x" * 60_000):
         sent += 1
     assert 60 < sent < 80
 
 
-def test_all_workers_are_told(child):
+def test_broadcast_reaches_all_workers(child):
     for place in (0, 1):
         child.tables.places.enter(place, 2, WorkerCommand.DRAIN)
     child.tables.places.announce()
@@ -160,12 +160,12 @@ def test_all_workers_are_told(child):
     assert len(child.tables.inbox(1).pop(9)) == 1, "though the one before has no room"
 
 
-def test_a_worker_that_came_after_this_process_is_told_all_the_same(child):
-    """Its files are mapped when they are needed."""
+def test_worker_started_after_sender_receives_messages(child):
+    """The worker's files are mapped on demand."""
     place, folder, tables = 5, child.config.node.runtime_dir, child.tables
     inbox = Inbox.create(str(folder / inbox_file(place)), 65_536)
     kept = DrainingCalls.create(str(folder / kept_file(place)))
-    for each in (0, place):  # the first keeps no call
+    for each in (0, place):  # the first has no draining calls
         tables.places.enter(each, 2, WorkerCommand.DRAIN)
     tables.places.announce()
     kept.add(hash_call_id(b"old"))
@@ -191,7 +191,7 @@ def test_a_worker_that_came_after_this_process_is_told_all_the_same(child):
     assert counted == [10 - lost, lost]
 
 
-def test_what_a_full_inbox_refuses_is_sent_again_in_its_order(child):
+def test_messages_rejected_by_full_inbox_are_retried_in_order(child):
     deliveries = Deliveries(child)
     inbox = child.tables.inbox(0)
     while send_internal(child, 0, 1, b"x" * 60_000):
@@ -199,7 +199,7 @@ def test_what_a_full_inbox_refuses_is_sent_again_in_its_order(child):
     for number in range(3):
         deliveries.send(0, 2, b"%d" % number + b"x" * 60_000)
     deliveries.send(1, 2, b"for another worker")
-    deliveries.send(0, 2, b"3")  # there would be room
+    deliveries.send(0, 2, b"3")  # this one would fit
     now = time.monotonic()
     deliveries.repeat(now)
     assert [data for *_, data in child.tables.inbox(1).pop(10)] == [b"\x02for another worker"]
@@ -210,14 +210,14 @@ def test_what_a_full_inbox_refuses_is_sent_again_in_its_order(child):
     assert not deliveries.kept
 
 
-def test_what_nobody_waits_for_any_more_is_not_sent(child):
+def test_expired_messages_are_not_retried(child):
     deliveries, big = Deliveries(child), b"x" * 60_000
     while send_internal(child, 0, 1, b"x" * 60_000):
         pass
     for _ in range(KEPT + 1):
         deliveries.send(0, 2, big)
     assert len(deliveries.kept) == KEPT
-    deliveries.repeat(deliveries.kept[0][0] - 0.001)  # to try again gives it no more time
+    deliveries.repeat(deliveries.kept[0][0] - 0.001)  # a retry does not extend the deadline
     child.tables.inbox(0).pop(1_000)
     deliveries.kept.append((time.monotonic() + 60, 0, 3, b"later"))
     deliveries.repeat(time.monotonic() + 3)
@@ -225,7 +225,7 @@ def test_what_nobody_waits_for_any_more_is_not_sent(child):
     assert [data for *_, data in child.tables.inbox(0).pop(9)] == [b"\3later"]
 
 
-def test_who_has_handed_over_keeps_the_calls_it_has_sent_requests_in_until_they_end():
+def test_draining_worker_keeps_calls_it_sent_requests_in():
     kept, live = DrainingCalls.create(), {5, 6}
     layer: Any = SimpleNamespace(calls=lambda: set(live))
     publisher = DrainingPublisher(kept, layer)

@@ -1,4 +1,4 @@
-"""A worker's loop, without sockets: what fails costs no more than itself, and what wakes it."""
+"""Tests for the UDP worker's event loop with fake sockets: error isolation and wakeups."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ PEER = address_of(b"192.0.2.1", 5060)
 
 
 class Silent:
-    """A resolver that is asked nothing."""
+    """Idle resolver stub."""
 
     def __init__(self) -> None:
         self.running: dict[object, object] = {}
@@ -62,7 +62,7 @@ def loop(world: World) -> EventLoop:
     return EventLoop(world.core, [], dispatch, inbox, wake_fd, readers, resolver)
 
 
-def test_what_fails_when_time_passes_costs_no_more(loop, world):
+def test_failing_periodic_callback_does_not_affect_others(loop, world):
     told: list[str] = []
 
     def fail(now: float) -> None:
@@ -76,7 +76,7 @@ def test_what_fails_when_time_passes_costs_no_more(loop, world):
     assert [event[1] for event in world.log.events] == ["internal error"] * 3
 
 
-def test_what_could_not_leave_is_told_with_the_reason(loop, world):
+def test_send_failure_is_logged_with_reason(loop, world):
     from workers.udp.datagrams import DatagramSocket
 
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as ours:
@@ -114,19 +114,19 @@ def test_what_could_not_leave_is_told_with_the_reason(loop, world):
     ]
 
 
-def test_only_others_events_are_told(loop):
+def test_rest_returns_only_events_of_other_descriptors(loop):
     mine, *others = ((loop.wake_fd + n, select.EPOLLIN) for n in range(3))
     assert loop.rest(lambda timeout, most: [mine, *others]) == others
     assert loop.counters.get(ids.INBOX_WAKEUPS) == 1
 
 
-def test_only_sockets_with_something_in_them_are_read(loop):
+def test_only_readable_sockets_are_read(loop):
     first, second = Queued(1_000, 1), Queued(1_000, 1)
     one, other = loop.wake_fd + 1, loop.wake_fd + 2
     loop.reading.extend([first, second])  # type: ignore[list-item]
     loop.by_descriptor.update({one: first, other: second})  # type: ignore[dict-item]
     loop.take()
-    assert (first.reads, second.reads) == (1, 1)  # epoll has not been asked
+    assert (first.reads, second.reads) == (1, 1)  # epoll has not been polled yet
     assert loop.rest(lambda timeout, most: [(other, select.EPOLLIN)]) == []
     loop.take()
     assert (first.reads, second.reads) == (1, 2)
@@ -140,7 +140,7 @@ def test_only_sockets_with_something_in_them_are_read(loop):
     assert (first.reads, second.reads, loop.counters.get(ids.RECEIVED_DATAGRAMS)) == (3, 4, 7)
 
 
-def test_a_neighbours_datagrams_are_taken_in_when_epoll_tells_of_them(loop):
+def test_neighbour_sockets_are_read_when_epoll_reports_them(loop):
     fds = [loop.wake_fd + n for n in (1, 2, 3)]
     loop.neighbours = {fds[0]: Queued(1_000, 3), fds[1]: Queued(1_000, 4)}
     loop.by_descriptor = {fds[2]: Queued(1_000, 1)}
@@ -152,7 +152,7 @@ def test_a_neighbours_datagrams_are_taken_in_when_epoll_tells_of_them(loop):
     assert loop.neighbours[fds[0]].most_ns == loop.by_descriptor[fds[2]].most_ns > 0
 
 
-def test_a_successor_looks_at_when_its_predecessor_was_awake(loop, world):
+def test_replacement_worker_detects_stall_since_predecessor_last_read(loop, world):
     loop.reading.append(Waiting())  # type: ignore[arg-type]
     loop.taken_at = time.monotonic() - 10
     loop.take()
@@ -162,7 +162,7 @@ def test_a_successor_looks_at_when_its_predecessor_was_awake(loop, world):
 
 
 class Waiting:
-    """A socket with datagrams that wait."""
+    """Fake socket with queued datagrams."""
 
     fd, listener, guard, waited_ns = 5, 0, None, 0
 
@@ -179,7 +179,7 @@ class Waiting:
         return count
 
 
-def test_what_came_while_we_stood_still_is_not_acted_on(loop, world):
+def test_datagrams_queued_during_stall_are_dropped(loop, world):
     loop.reading.append(Waiting())  # type: ignore[arg-type]
     loop.neighbours[9] = neighbour = Waiting()  # type: ignore[assignment]
     loop.take()
@@ -197,7 +197,7 @@ def test_what_came_while_we_stood_still_is_not_acted_on(loop, world):
 
 
 class Queued(Waiting):
-    """A socket whose batches are full, of datagrams that have waited for so long."""
+    """Fake socket that returns batches of datagrams with a given queue delay."""
 
     def __init__(self, waited_ns: int, count: int = BATCH) -> None:
         super().__init__()
@@ -216,10 +216,8 @@ class Queued(Waiting):
 
 
 @pytest.mark.parametrize(("before", "first"), [(0.0, 0), (0.75, 750)])
-def test_nothing_has_waited_for_longer_than_since_there_was_nothing(
-    loop, monkeypatch, before, first
-):
-    """What the kernel's clock says of the past is believed no further, nor by a successor."""
+def test_queue_delay_is_capped_at_time_since_queue_was_empty(loop, monkeypatch, before, first):
+    """Kernel timestamps are not trusted beyond that, even by a replacement worker."""
     sock, now = Queued(1_000), time.monotonic()
     loop.reading.append(sock)  # type: ignore[arg-type]
     loop.taken_at = now - before if before else 0.0
@@ -232,7 +230,7 @@ def test_nothing_has_waited_for_longer_than_since_there_was_nothing(
 
 
 class Asked(Queued):
-    """A socket with so many requests, and how many answers it was given at a time."""
+    """Fake socket that delivers `count` requests and records the size of each sent batch."""
 
     def __init__(self, count: int) -> None:
         super().__init__(1_000, count)
@@ -248,7 +246,7 @@ class Asked(Queued):
         self.sent.append(len(outbox))
 
 
-def test_what_has_come_together_is_answered_together(loop):
+def test_requests_of_one_batch_are_answered_in_one_batch(loop):
     asked: Any = Asked(17)
     loop.sockets.append(asked)
     loop.senders[0] = asked
@@ -257,8 +255,8 @@ def test_what_has_come_together_is_answered_together(loop):
     assert asked.sent == [17]
 
 
-def test_a_batch_halves_after_a_long_turn_and_doubles_after_a_quick_one(loop, monkeypatch):
-    """What the process has done before there was a queue does not count."""
+def test_batch_size_halves_after_slow_iteration_and_doubles_after_fast(loop, monkeypatch):
+    """CPU time used before the queue built up does not count."""
     worked, found = [5.0], []
     monkeypatch.setattr(time, "thread_time", lambda: worked[0])
     loop.reading.append(Queued(1_000))  # type: ignore[arg-type]
@@ -277,7 +275,7 @@ def test_a_batch_halves_after_a_long_turn_and_doubles_after_a_quick_one(loop, mo
         assert (loop.take(), loop.most) == (False, most)
 
 
-def test_a_queue_that_stands_is_told_to_the_shedder(loop, world):
+def test_standing_queue_activates_load_shedder(loop, world):
     shedder = world.worker.shedder
     loop.reading.append(Queued(40_000_000, BATCH - 1))  # type: ignore[arg-type]
     assert not loop.take()
@@ -290,7 +288,7 @@ def test_a_queue_that_stands_is_told_to_the_shedder(loop, world):
     assert shedder.late_before_ns == 0
 
 
-def test_what_is_late_is_known_by_when_it_was_received(loop, world):
+def test_lateness_is_judged_by_receive_timestamp(loop, world):
     shedder = world.worker.shedder
     loop.reading.append(Queued(600_000_000, 1))  # type: ignore[arg-type]
     loop.take()
@@ -307,14 +305,14 @@ def test_what_is_late_is_known_by_when_it_was_received(loop, world):
         loop.inbox.push(0, PEER.sockaddr, time.time_ns() - 900_000_000, b"\r\n")
     loop.take()
     assert loop.standing_ns >= 900_000_000, "there may be more of them"
-    loop.inbox.push(0xFFFF, b"", 0, b"\0")  # an errand has no time
+    loop.inbox.push(0xFFFF, b"", 0, b"\0")  # internal messages have no timestamp
     loop.take()
     assert loop.waited_ns == 0
     assert not shedder.active
     assert not shedder.late
 
 
-def test_what_a_message_takes_is_its_wait_and_the_turn(loop, monkeypatch):
+def test_message_latency_is_queue_delay_plus_iteration_time(loop, monkeypatch):
     now = [1_000.0]
     monkeypatch.setattr(time, "monotonic", lambda: now[-1])
     loop.reading.append(Queued(3_000_000, 1))  # type: ignore[arg-type]
@@ -326,7 +324,7 @@ def test_what_a_message_takes_is_its_wait_and_the_turn(loop, monkeypatch):
 
 
 class Answered(Queued):
-    """A socket with so many answers to pings, and so many datagrams that others see to."""
+    """Fake socket with `pongs` NAT ping responses and `count` datagrams handled elsewhere."""
 
     pongs = 0
 
@@ -337,8 +335,8 @@ class Answered(Queued):
         return self.pongs + self.count
 
 
-def test_answers_to_pings_gather_while_nothing_else_comes(loop, monkeypatch):
-    """But neither what is handed in nor a timer waits for their end."""
+def test_nat_ping_responses_are_batched_while_otherwise_idle(loop, monkeypatch):
+    """Inbox messages and timers are not delayed by this."""
     sock, now, naps, found = Answered(1_000, 0), [1_000.0], [], []
     monkeypatch.setattr(time, "monotonic", lambda: now[-1])
     monkeypatch.setattr(time, "sleep", naps.append)
@@ -356,7 +354,7 @@ def test_answers_to_pings_gather_while_nothing_else_comes(loop, monkeypatch):
     assert heard == [b"news", 1_000.25]
 
 
-def test_nobody_sleeps_on_a_full_inbox(loop):
+def test_loop_does_not_sleep_while_inbox_has_messages(loop):
     slept: list[float] = []
 
     def sleep(poll_timeout: float, most: int) -> list[tuple[int, int]]:
@@ -372,7 +370,7 @@ def test_nobody_sleeps_on_a_full_inbox(loop):
     assert not loop.inbox.sleep(), "nobody has to wake it now"
 
 
-def test_all_sockets_have_the_guard_that_holds(loop):
+def test_all_sockets_use_current_flood_guard(loop):
     own, others = Waiting(), Waiting()
     loop.sockets.append(own)  # type: ignore[arg-type]
     loop.neighbours[5] = others  # type: ignore[assignment]
@@ -386,7 +384,7 @@ def test_all_sockets_have_the_guard_that_holds(loop):
 
 
 class Sender(Waiting):
-    """A socket that sends all but what is to 192.0.2.9."""
+    """Fake socket on which sending to 192.0.2.9 fails."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -399,7 +397,7 @@ class Sender(Waiting):
 
 
 class Caller(TransactionUser):
-    """Waits for an answer."""
+    """Transaction user that counts transport failures."""
 
     failures = 0
 
@@ -408,14 +406,16 @@ class Caller(TransactionUser):
 
 
 class Clumsy(TransactionUser):
-    """Has a mistake."""
+    """Transaction user whose callback raises an exception."""
 
     def transport_failed(self, transaction: Transaction, now: float) -> None:
         raise RuntimeError("of ours")
 
 
-def test_each_listeners_messages_leave_by_its_own_socket(loop, world):
-    """And who waits for an answer to what could not leave is told at once, whoever else fails."""
+def test_messages_are_sent_from_their_listeners_socket(loop, world):
+    """A send failure reaches its transaction user at once, even if another user's callback
+    fails.
+    """
     senders: Any = {0: Sender(), 3: Sender()}
     loop.senders.update(senders)
     loop.sockets.extend(senders.values())
@@ -433,7 +433,7 @@ def test_each_listeners_messages_leave_by_its_own_socket(loop, world):
     assert (told[1]["message"], told[1]["reason"]) == (b"x" * 80, "Message too long")
 
 
-def test_who_learns_hears_its_own_node_and_keeps_what_is_for_later(loop):
+def test_listen_handles_internal_messages_and_returns_sip_messages(loop):
     heard: list[bytes] = []
     loop.core.worker.internal_messages[9] = heard.append
     loop.inbox.push(0xFFFF, b"", 0, b"\x09news")
@@ -445,7 +445,7 @@ def test_who_learns_hears_its_own_node_and_keeps_what_is_for_later(loop):
     assert before <= loop.worker.now <= time.monotonic()
 
 
-def test_it_sleeps_until_something_is_due(loop, monkeypatch):
+def test_loop_sleeps_until_next_timer(loop, monkeypatch):
     now, slept = time.monotonic(), []
     monkeypatch.setattr(time, "monotonic", lambda: now)
 
@@ -466,7 +466,7 @@ def test_it_sleeps_until_something_is_due(loop, monkeypatch):
     assert loop.poll_timeout() == 0.0, "to epoll less would be for ever"
 
 
-def test_questions_to_name_servers_end_while_any_is_open(loop):
+def test_dns_queries_are_expired_only_while_any_is_pending(loop):
     expired: list[float] = []
     loop.resolver.expire = lambda: expired.append(1)
     loop.let_time_pass(1.0)

@@ -1,4 +1,4 @@
-"""What a policy counts, in statistics and metrics."""
+"""Tests for policy-defined counters in statistics and metrics."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from tests.shm.shm_family import spawn, wait
 from workers.testing.policy_kit import PolicyKit
 
 
-def test_processes_count_together_and_other_names_change_nothing():
+def test_counters_are_shared_across_processes_by_name():
     words = NamedWords.create(None, 4 * FIGURES)
     names = [f"figure{number}" for number in range(FIGURES)]
 
@@ -22,7 +22,7 @@ def test_processes_count_together_and_other_names_change_nothing():
     assert Figures(words, names).values() == dict.fromkeys(names, 0) | {names[7]: 3_000}
 
 
-def test_new_names_take_the_places_of_old_ones_however_many_there_have_been():
+def test_new_counter_names_reuse_slots_of_old_ones():
     words = NamedWords.create(None, 4)
     for number in range(1, 9):
         figures = Figures(words, [f"new{number}", "idle", f"other{number}"])
@@ -31,7 +31,7 @@ def test_new_names_take_the_places_of_old_ones_however_many_there_have_been():
         assert figures.values() == {f"new{number}": 5, "idle": 0, f"other{number}": 7}
 
 
-def test_a_policy_counts(tmp_path):
+def test_policy_increments_declared_counters_only(tmp_path):
     script, settings = tmp_path / "policy.py", tmp_path / "sipherd.toml"
     script.write_text(
         "async def on_request(request):\n"

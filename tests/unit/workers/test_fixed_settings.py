@@ -1,4 +1,4 @@
-"""Settings that hold as long as the server runs: each is seen in what is made of it."""
+"""Tests that each setting fixed at startup reaches the object that it configures."""
 
 from __future__ import annotations
 
@@ -108,7 +108,7 @@ GIVEN: dict[str, dict[str, Any]] = {
 
 @pytest.fixture
 def config(config: Config) -> Config:
-    """Every value another one than the default."""
+    """Return a configuration in which every value of `GIVEN` differs from its default."""
     kept = {name: getattr(config, name).model_dump() for name in ("node", "location")}
     given = Config.model_validate({**kept, **GIVEN})
     usual = Config()
@@ -118,7 +118,7 @@ def config(config: Config) -> Config:
     return given
 
 
-def test_rate_limits_count_by_them(config, child):
+def test_ratelimit_settings_reach_pipes_table(config, child):
     timing = Timing(
         timer_interval=7_000,
         window_size=4_000,
@@ -130,14 +130,14 @@ def test_rate_limits_count_by_them(config, child):
     assert child.tables.pipes.capacity == 33
 
 
-def test_the_flood_guard_counts_by_them(child):
+def test_flood_settings_reach_sources_table(child):
     sources = child.tables.sources
     assert (sources.unit, sources.density) == (5_000, 3)
     assert sources.sets * 4 == 8_192, "the next power of two"
 
 
-def test_limits_hold_from_the_start(config, log):
-    """And who is to be banned for wrong passwords alone may send as much as he likes."""
+def test_configured_limits_apply_from_startup(config, log):
+    """If only wrong passwords lead to a ban, the request rate is unlimited."""
     config = with_one(config, "ratelimit", "pipes", ({"name": "own", "limit": 0},))
     config = with_one(config, "flood", "wrong_passwords", 3)
     tables = open_tables(with_one(config, "flood", "enabled", False), log)
@@ -149,14 +149,14 @@ def test_limits_hold_from_the_start(config, log):
     tables.close(clean=True)
 
 
-def test_calls_are_kept_by_them(config, child):
+def test_dialog_settings_reach_dialog_table(config, child):
     wanted = Intervals(options_ping=41, reinvite_ping=301, race_condition=8, delete_delay=7)
     assert intervals_of(config.dialog) == wanted
     assert (child.tables.dialogs.capacity, child.tables.dialogs.hash_size) == (300, 1_024)
     assert child.tables.dialogs.id_epoch() > 1_700_000_000, "no start gives an id again"
 
 
-def test_an_invite_may_go_on_for_as_long_as_its_callee_may_ring(config, child):
+def test_dialog_setup_timeout_follows_timer_c(config, child):
     config = with_one(config, "dialog", "sharing_tag", "vip")
     child.config = with_one(config, "limits", "timer_c_seconds", 1_000)
     rules = dialog_rules_of(child)
@@ -167,14 +167,14 @@ def test_an_invite_may_go_on_for_as_long_as_its_callee_may_ring(config, child):
     assert (dialog_rules_of(child).anycast, dialog_rules_of(child).replicated) == (True, False)
 
 
-def test_a_worker_has_one_clock_for_all_that_it_writes(child, tmp_path_factory):
-    """Two could give the same version twice."""
+def test_worker_uses_one_clock_for_all_versions(child, tmp_path_factory):
+    """Two clocks could issue the same version twice."""
     worker = World(tmp_path_factory.mktemp("world")).worker
     track_calls(child, worker)
     assert worker.features[CallTracker].tracker.store.clock is worker.clock
 
 
-def test_calls_and_who_watches_them_are_of_the_profiles_and_the_tag(config, child):
+def test_profiles_and_sharing_tag_reach_dialogs_and_subscriptions(config, child):
     said = {"profiles": ["customer"], "profiles_no_value": ["all"], "sharing_tag": "vip"}
     for name, value in said.items():
         child.config = with_one(child.config, "dialog", name, value)
@@ -185,8 +185,8 @@ def test_calls_and_who_watches_them_are_of_the_profiles_and_the_tag(config, chil
 
 
 @pytest.mark.parametrize("is_listed", [False, True])
-def test_a_pipe_counts_in_its_own_way_and_others_by_the_default(config, child, is_listed):
-    """As it is listed from the start, and where a policy asks for one that has been forgotten."""
+def test_pipe_uses_its_own_algorithm_or_the_default(config, child, is_listed):
+    """This holds for a pipe declared at startup and for one that a policy recreates."""
     declared = ({"name": "own", "limit": 2, "algorithm": "SBT"}, {"name": "usual", "limit": 3})
     config = with_one(config, "ratelimit", "pipes", declared)
     config = with_one(config, "ratelimit", "default_algorithm", "RED")
@@ -201,7 +201,7 @@ def test_a_pipe_counts_in_its_own_way_and_others_by_the_default(config, child, i
     assert shown == [(b"own", SBT, 2), (b"usual", RED, 3)]
 
 
-def test_a_worker_waits_as_long_and_takes_on_as_much():
+def test_timeouts_and_transaction_limit_reach_worker():
     worker: Any = SimpleNamespace(layer=SimpleNamespace())
     limits = {"timer_c_seconds": 99, "transactions": 77}
     given = {"resolver": {"failover_seconds": 7.5}, "limits": limits}
@@ -209,7 +209,7 @@ def test_a_worker_waits_as_long_and_takes_on_as_much():
     assert (worker.failover, worker.timer_c, worker.layer.capacity) == (7.5, 99, 77)
 
 
-def test_passwords_are_believed_by_them(config):
+def test_auth_settings_reach_authentication_rules(config):
     said = {
         "algorithms": ["SHA-512-256", "SHA-256", "MD5"],
         "realm": "voice",
@@ -234,14 +234,14 @@ def test_passwords_are_believed_by_them(config):
     assert authentication_rules_of(Config(), b"192.0.2.1").default_realm == b"192.0.2.1"
 
 
-def test_what_a_policy_keeps_lives_for_as_long():
+def test_policy_table_uses_configured_lifetime():
     config = Config.model_validate({"tables": {"kept": {"seconds": 77}}})
     worker: Any = SimpleNamespace(clock=None, counters=None)
     files: Any = {"kept": None}
     assert tables_of(config, files, worker)["kept"]._seconds == 77
 
 
-def test_name_servers_are_asked_and_given_as_much_time(config, child):
+def test_resolver_uses_configured_servers_and_timeout(config, child):
     child.config = with_one(config, "resolver", "timeout_seconds", 0.5)
     child.config = with_one(child.config, "resolver", "nameservers", ["192.0.2.53"])
     resolver = resolver_of(child, lambda *_: None)
@@ -249,19 +249,19 @@ def test_name_servers_are_asked_and_given_as_much_time(config, child):
     resolver.close()
 
 
-def test_phones_and_what_workers_hand_each_other_have_as_much_room(child):
+def test_location_table_and_inboxes_have_configured_size(child):
     assert child.tables.location.capacity == 1_000
     assert {each.size for each in child.tables.inboxes if each is not None} == {262_144}
 
 
-def test_as_many_calls_wait_for_phones_that_sleep(child):
+def test_push_table_capacity_follows_calls_setting(child):
     assert child.tables.waking.capacity == 4 * 25
 
 
 @pytest.mark.parametrize(
     ("node", "own"), [(1, b"10.0.0.10:5060"), (2, b"10.0.0.10:5060"), (9, b"")]
 )
-def test_phones_of_other_sites_are_reached_at_their_addresses(config, child, node, own):
+def test_home_nodes_are_mapped_to_site_addresses(config, child, node, own):
     homes = {"10.0.0.10": [1, 2], "10.1.0.10:5060": [3]}
     peers = {number: f"tcp://127.0.0.{number}" for number in {1, 2, 3} - {node}}
     cluster = {"bind": "tcp://127.0.0.1", "peers": peers, "insecure": True, "homes": homes}
@@ -273,7 +273,7 @@ def test_phones_of_other_sites_are_reached_at_their_addresses(config, child, nod
     assert (2 in found.others) == (node == 9)
 
 
-def test_rows_beside_an_opensips_without_domains_have_none(config, child):
+def test_rows_omit_default_domain_without_use_domain(config, child):
     assert home_left_out(child) == b""
     child.config = with_one(config, "storage", "use_domain", False)
     assert home_left_out(child) == b"example.com"
@@ -288,14 +288,14 @@ def test_rows_beside_an_opensips_without_domains_have_none(config, child):
         (("single-instance-sql-write-back", "delayed"), (4.0, 77.0)),
     ],
 )
-def test_tables_are_written_as_often(modes, seconds):
+def test_database_write_intervals_follow_settings(modes, seconds):
     storage = {"mode": modes[0], "interval_seconds": 4}
     dialog = {"enabled": True, "db_mode": modes[1], "db_update_period": 77}
     config = Config.model_validate({"storage": storage, "dialog": dialog})
     assert schedule_of(config) == dict(zip((LOCATION, DIALOGS), seconds, strict=True))
 
 
-def test_what_is_known_of_users_has_as_much_room(child):
+def test_auth_tables_have_configured_size(child):
     access = child.tables.access
     assert access.answers.capacity == 5_000
     assert 3_000 <= access.nonces.capacity < 6_000
@@ -303,18 +303,18 @@ def test_what_is_known_of_users_has_as_much_room(child):
     assert {access.lists.room, access.more_lists.room} == {9_024}
 
 
-def test_answers_hold_as_long_for_whoever_looks_at_them(config, child):
+def test_credential_cache_uses_configured_ttls(config, child):
     answers = answers_of(config.auth, child.tables.access)
     assert (answers.ttl, answers.negative_ttl, answers.stale_seconds) == (70, 7, 700)
 
 
-def test_web_pages_and_balancers_are_believed_by_them(config):
+def test_greeter_uses_configured_origins_and_proxies(config):
     greeter = Greeter(config.streams, None)
     assert greeter.origins == ("https://phone.example.com",)
     assert source_of("198.51.100.7") in greeter.balancers
 
 
-def test_removals_are_kept_while_clocks_may_differ(config, log):
+def test_tombstone_grace_covers_maximum_clock_lead(config, log):
     peer = {"bind": "tcp://127.0.0.1", "peers": {2: "tcp://127.0.0.2"}, "insecure": True}
     cluster = {**peer, "max_clock_lead_seconds": 7, "tags": {"vip": "backup"}}
     kept = {name: getattr(config, name).model_dump() for name in ("node", "location")}
@@ -327,7 +327,7 @@ def test_removals_are_kept_while_clocks_may_differ(config, log):
     tables.close(clean=True)
 
 
-def test_a_stop_in_good_order_leaves_every_table_so(config, log):
+def test_clean_shutdown_marks_every_table_clean(config, log):
     for _ in range(2):
         tables = open_tables(config, log)
         lasting = [
@@ -348,7 +348,7 @@ def test_each_list_has_a_page_to_itself(child):
     assert [page.read(place)[1] for page, place in places] == [[[b"%d" % each]] for each in lists]
 
 
-def test_passwords_are_asked_for_by_them_from_the_start(config, child):
+def test_nonce_settings_and_default_realm_apply_from_startup(config, child):
     nonces = nonces_of(child, config.auth)
     assert (nonces.lifetime_ms, nonces.binds_source) == (70_000, True)
     child.config, child.listeners = Config(), [address(f"192.0.2.{n}:5060") for n in (5, 6)]
@@ -373,7 +373,7 @@ def test_no_two_workers_make_the_same_nonce(config, child):
         (("auth", "nonce_lifetime", 60), lambda access: access.nonces.lifetime_ms),
     ],
 )
-def test_files_about_users_are_made_anew_where_they_no_longer_fit(config, log, changed, seen):
+def test_auth_table_files_are_recreated_when_settings_change(config, log, changed, seen):
     found, other = [], with_one(config, *changed)
     for settings in (config, config, other, other):
         tables = open_tables(settings, log)
@@ -385,14 +385,14 @@ def test_files_about_users_are_made_anew_where_they_no_longer_fit(config, log, c
     assert in_use == (0, 1, changed[0] == "storage", 1), "no password is asked twice"
 
 
-def test_answers_wait_for_the_database_by_them(child):
+def test_write_through_wait_uses_configured_limits(child):
     worker: Any = SimpleNamespace(clock=None, internal_messages={})
     parked = parking_of(child, worker)
     assert (parked.wait_s, parked.limit) == (2.5, 17)
     assert parked.retry_after == b"Retry-After: 9\r\n"
 
 
-def test_a_process_takes_on_as_many_connections(config):
+def test_streams_process_uses_configured_connection_limits(config):
     bounds = bounds_of(config)
     assert (bounds.connections, bounds.per_source, bounds.handshakes) == (20, 3, 7)
     assert (bounds.unsent_bytes, bounds.bound_s, bounds.ringing_s) == (70_000, 9_060.0, 532.0)
@@ -406,7 +406,7 @@ def test_a_process_takes_on_as_many_connections(config):
     assert bounds.connections == possible_connections(), "as many as there may be descriptors"
 
 
-def test_one_source_has_its_connections_and_who_is_banned_has_none(config):
+def test_admission_enforces_per_source_limit_and_bans(config):
     admission = Admission(bounds_of(config))
     stranger, trusted = source_of("203.0.113.1"), source_of("192.0.2.9")
     assert [admission.enter(stranger) for _ in range(4)] == [True, True, True, False]
@@ -419,7 +419,7 @@ def test_one_source_has_its_connections_and_who_is_banned_has_none(config):
         assert admission.is_busy == (admission.handshakes == 7)
 
 
-def test_processes_are_as_many_and_may_take_as_long_to_end():
+def test_child_counts_and_grace_periods_follow_settings():
     pair = {"bind": "tcp://127.0.0.1", "peers": {2: "tcp://127.0.0.2"}}
     given: dict[str, Any] = {name: {"enabled": True} for name in ("auth", "dialog", "lookups")}
     given |= {"listen": {"tcp": ["127.0.0.1"]}, "streams": {"processes": 2}, "cluster": pair}
@@ -436,7 +436,7 @@ def test_processes_are_as_many_and_may_take_as_long_to_end():
     assert child_specs(Config.model_validate({"dialog": {"enabled": True}}))[0].role == "notifier"
 
 
-def test_the_log_is_written_as_the_file_says(tmp_path):
+def test_log_settings_reach_log_output(tmp_path):
     file = tmp_path / "a.log"
     log = {"level": "error", "format": "json", "file": file}
     output = LogOutput.open(Config.model_validate({"log": log}))
@@ -445,7 +445,7 @@ def test_the_log_is_written_as_the_file_says(tmp_path):
     assert [orjson.loads(line)["event"] for line in file.read_bytes().splitlines()] == ["b"]
 
 
-def test_nodes_with_one_address_say_which_of_them_they_are(config, child):
+def test_anycast_nodes_identify_themselves(config, child):
     def said() -> list[bool]:
         worker: Any = SimpleNamespace(internal_messages={}, dialogs=None)
         nonces, calls = nonces_of(child, child.config.auth), dialog_rules_of(child)

@@ -1,4 +1,4 @@
-"""When a command gives up a server that does not answer."""
+"""Tests for when a command gives up on an unresponsive server."""
 
 import os
 import signal
@@ -9,11 +9,11 @@ from workers.control import health
 from workers.control.health import FIRST_WORKER_ROW, pages_of
 
 NOW = 5_000_000  # monotonic milliseconds
-NOBODY = 1 << 23  # no process has such a number
+NOBODY = 1 << 23  # no process has this PID
 
 
-def test_a_server_is_not_frozen_while_its_supervisor_lives(child, monkeypatch):
-    """Its workers may be dead, or at a slow policy, and it may wait for a processor or a disk."""
+def test_server_is_not_frozen_while_supervisor_is_alive(child, monkeypatch):
+    """Workers may be dead or in a slow policy, and the supervisor may wait for CPU or disk."""
 
     def is_frozen(pid: int, silent_ms: int, workers_ms: int = 60_000) -> bool:
         pages.slots.claim(0, pid, "supervisor", 1_001)
@@ -28,7 +28,7 @@ def test_a_server_is_not_frozen_while_its_supervisor_lives(child, monkeypatch):
         pages.places.reach(place, WorkerPhase.SERVING)
         pages.slots.claim(FIRST_WORKER_ROW + place, NOBODY, "udp worker", 1_001)
     monkeypatch.setattr(health, "monotonic_ms", lambda: NOW)
-    assert not is_frozen(os.getpid(), 60_000)  # which runs
+    assert not is_frozen(os.getpid(), 60_000)  # a running process
     assert [is_frozen(NOBODY, each) for each in (0, 9_999, 10_000)] == [False, False, True]
     with subprocess.Popen(["sleep", "60"]) as stopped:
         try:

@@ -1,4 +1,4 @@
-"""Tables of gateways on their way from a database to all who choose from them."""
+"""Tests for loading gateway tables from a database and publishing them to all processes."""
 
 from __future__ import annotations
 
@@ -42,7 +42,8 @@ from workers.timekeeper.gateways import GatewayKeeper
 
 ROWS = (
     "INSERT INTO dr_gateways (gwid, type, address, description) VALUES"
-    " ('a', 0, '192.0.2.1', CAST(x'fc' AS TEXT)), ('b', 0, '192.0.2.2', '')",  # ü of an old tool
+    # Latin-1 ü, as written by an old tool
+    " ('a', 0, '192.0.2.1', CAST(x'fc' AS TEXT)), ('b', 0, '192.0.2.2', '')",
     "INSERT INTO dr_carriers (carrierid, gwlist) VALUES ('cheap', 'a,b')",
     "INSERT INTO dr_rules (groupid, prefix, priority, gwlist) VALUES"
     " ('1', '49', 0, 'a'), ('2', '49', 0, '#cheap'), ('1', '4930', 0, 'b'), ('0', '49', 0, 'b')",
@@ -71,20 +72,20 @@ def insert(database: Database, *rows: str) -> None:
 
 
 def offered(child: Any, gateways: dict[str, GatewaySetSettings]) -> Any:
-    """A child as it would be after a reload."""
+    """Return a copy of `child` as it would be after a reload with these gateway sets."""
     made = copy(child)
     made.config = child.config.model_copy(update={"gateways": gateways})
     return made
 
 
 def wait_for(tables: GatewayTables) -> None:
-    """Until its thread has read them."""
+    """Wait until the loader thread has read the tables."""
     assert tables._thread is not None
     tables._thread.join()
 
 
 def obey_commands(tables: GatewayTables, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Have the tables read as soon as a command wants it."""
+    """Make reload commands load the tables synchronously."""
 
     def read(_question: bytes) -> bool:
         tables._load(described_in(tables._child.config))
@@ -97,16 +98,17 @@ def books(child: Any) -> set[str]:
     return {each.name for each in child.config.node.runtime_dir.glob("*.book")}
 
 
-def test_old_books_are_thrown_away_and_the_last_outlives_a_restart(child, database):
+def test_old_snapshots_are_deleted_and_latest_survives_restart(child, database):
     tables = GatewayTables(child, [database])
-    child.tables.gateways.publish(8 - KEPT)  # the last has a digit more than the one before
+    # the last generation has one digit more than the previous one
+    child.tables.gateways.publish(8 - KEPT)
     for _ in range(KEPT + 2):
         tables._load(described_in(child.config))
     last = child.tables.gateways.generation
     assert books(child) == {f"gateways-{last - number}.book" for number in range(KEPT)}
     assert len(tables._books) == KEPT
-    tables._books.clear()  # it has ended
-    child.tables.gateways.publish(0)  # as after a restart of the machine
+    tables._books.clear()  # the process has exited
+    child.tables.gateways.publish(0)  # as after a reboot
     successor = GatewayTables(child, [])
     assert child.tables.gateways.generation == last
     assert len(successor._books) == 1, "it is held for those who have yet to open it"
@@ -126,7 +128,7 @@ def test_old_books_are_thrown_away_and_the_last_outlives_a_restart(child, databa
     assert child.tables.gateways.generation == last + 2, "once"
 
 
-def test_the_book_before_one_that_was_never_finished_holds(child, database):
+def test_unfinished_snapshot_falls_back_to_previous_one(child, database):
     GatewayTables(child, [database])._load(described_in(child.config))
     (child.config.node.runtime_dir / "gateways-2.book").write_bytes(bytes(8_192))
     (child.config.node.runtime_dir / "gateways-copy.book").touch()
@@ -137,8 +139,8 @@ def test_the_book_before_one_that_was_never_finished_holds(child, database):
     assert child.tables.gateways.generation == 2
 
 
-def test_another_database_is_read_where_the_first_cannot_be(child, database, tmp_path, lines):
-    """But not where it is none of OpenSIPS': that takes an operator, who is told."""
+def test_next_database_is_read_when_first_is_unavailable(child, database, tmp_path, lines):
+    """There is no failover if the tables are missing: that is logged for the operator to fix."""
     other, none = (Database(f"sqlite:///{tmp_path}/{name}", child.log) for name in ("no/a", "b"))
     tables, read = GatewayTables(child, [other, database, none]), []
     for is_allowed in (True, False):
@@ -152,7 +154,7 @@ def test_another_database_is_read_where_the_first_cannot_be(child, database, tmp
     assert sum('gateways not read reason="no such table' in line for line in lines) == 1
 
 
-def test_whoever_looks_finds_what_was_read_last(child, database):
+def test_readers_see_latest_snapshot(child, database):
     own = GatewaySetSettings.model_validate({"members": {"own": {"uri": "sip:192.0.2.9"}}})
     child.config = offered(child, {"own": own, **child.config.gateways}).config
     insert(database, "INSERT INTO dr_groups (username, domain, groupid) VALUES ('bob', 'a', 2)")
@@ -166,7 +168,7 @@ def test_whoever_looks_finds_what_was_read_last(child, database):
     assert (found, router.group_of("bob", "a")) == ([["b"], ["a", "b"]], 2)
 
 
-def test_a_reload_waits_for_tables_that_it_adds_but_not_for_ever(child, database):
+def test_reload_waits_limited_time_for_added_tables(child, database):
     tables = GatewayTables(child, [database])
     tables.look(0.0), wait_for(tables)
     read = child.tables.gateways.generation
@@ -194,7 +196,7 @@ def test_a_reload_waits_for_tables_that_it_adds_but_not_for_ever(child, database
     assert tables.prepare(other) is not None
 
 
-def test_a_reload_waits_for_media_engines_that_it_adds(child, database):
+def test_reload_waits_for_added_media_relay_table(child, database):
     wanted = offered(child, {**child.config.gateways})
     media = child.config.media.model_copy(update={"table": "rtpengine"})
     wanted.config = wanted.config.model_copy(update={"media": media})
@@ -208,7 +210,7 @@ def test_a_reload_waits_for_media_engines_that_it_adds(child, database):
 
 @pytest.mark.parametrize(
     ("held", "wanted", "read"),
-    [  # sets, and m for media engines; | is where the reload holds
+    [  # letters are sets, m is media relays; | is where the reload takes effect
         ("", "", "|"),
         ("am", "am", "am | am"),
         ("am", "a", "am | a"),
@@ -216,7 +218,7 @@ def test_a_reload_waits_for_media_engines_that_it_adds(child, database):
         ("am", "b", "am abm | b"),
     ],
 )
-def test_what_is_read_before_and_after_a_reload(child, held, wanted, read):
+def test_tables_read_before_and_after_reload(child, held, wanted, read):
     def with_tables(names: str) -> Any:
         sets = {name: GatewaySetSettings(table="dispatcher") for name in names.strip("m")}
         made = offered(child, sets)
@@ -240,9 +242,9 @@ def test_what_is_read_before_and_after_a_reload(child, held, wanted, read):
     assert " ".join(seen) == read
 
 
-def test_others_see_while_the_tables_are_being_read_and_one_reading_follows_another(child):
+def test_load_in_progress_is_visible_and_loads_are_serialized(child):
     table, seen, may_end = child.tables.gateways, [], threading.Event()
-    table.note_reading(True)  # by a process that has died
+    table.note_reading(True)  # left set by a crashed process
     tables = GatewayTables(child, [])
     assert not table.is_being_read
     tables._load = lambda _: (seen.append(table.is_being_read), may_end.wait())
@@ -251,14 +253,12 @@ def test_others_see_while_the_tables_are_being_read_and_one_reading_follows_anot
     tables.ask(StorageQuery(Kind.GATEWAYS, 0, 0, [])), tables.look(0.0)
     may_end.set()
     assert tables._thread is first
-    tables.prepare(offered(child, {}))  # which does not make it forget what was asked
+    tables.prepare(offered(child, {}))  # must not discard the pending request
     wait_for(tables), tables.look(0.0), wait_for(tables)
     assert (seen, table.is_being_read) == ([True, True], False)
 
 
-def test_tables_are_read_with_the_password_and_without_room_for_them_that_is_said(
-    child, database, monkeypatch, lines
-):
+def test_load_uses_password_and_logs_lack_of_space(child, database, monkeypatch, lines):
     own, urls = copy(database), []
     own.url = make_url("mysql://us:secret@127.0.0.1/rows")
 
@@ -274,15 +274,13 @@ def test_tables_are_read_with_the_password_and_without_room_for_them_that_is_sai
     assert 'gateways not read reason="no room"' in lines[-1]
 
 
-def test_a_socket_that_may_mean_two_listeners_means_none():
+def test_ambiguous_socket_is_rejected():
     listeners = {"udp": [Endpoint("192.0.2.1", port) for port in (5070, 5080)]}
     with pytest.raises(ValueError, match="none of"):
         socket_in("udp:192.0.2.1", listeners)
 
 
-def test_rows_that_are_not_used_as_they_stand_are_named(
-    child, database, tmp_path, monkeypatch, lines
-):
+def test_faulty_rows_are_reported(child, database, tmp_path, monkeypatch, lines):
     insert(
         database,
         "INSERT INTO dr_carriers (carrierid, gwlist) VALUES ('dear', 'a,gone')",
@@ -317,7 +315,7 @@ def test_rows_that_are_not_used_as_they_stand_are_named(
     assert ("ERROR" in lines[-22].upper(), "WARNING" in lines[-2].upper()) == (True, True)
 
 
-def test_all_sets_are_counted_and_rules_name_those_of_their_own_table(child, database, lines):
+def test_all_sets_are_counted_and_rules_see_only_their_own_table(child, database, lines):
     insert(
         database,
         "INSERT INTO dispatcher (setid, destination) VALUES (2, 'sip:192.0.2.4')",
@@ -328,7 +326,7 @@ def test_all_sets_are_counted_and_rules_name_those_of_their_own_table(child, dat
     assert "gateways read gateways=4 prefixes=4 ignored=1" in lines[-1]
 
 
-def test_media_engines_alone_are_read_as_well(child, database):
+def test_media_relay_table_is_read_without_gateways(child, database):
     insert(database, "INSERT INTO rtpengine (socket, set_id) VALUES ('192.0.2.8:2223=2', 0)")
     media = child.config.media.model_copy(update={"table": "rtpengine"})
     child.config = child.config.model_copy(update={"gateways": {}, "media": media})
@@ -342,7 +340,7 @@ def test_media_engines_alone_are_read_as_well(child, database):
     assert said == ["rtpengine 1 is left out: socket names no engine"]
 
 
-def test_commands_show_what_a_number_gets(child, database):
+def test_dr_number_routing_shows_matching_rule(child, database):
     commands, began = Commands(child), int(time.time())
     GatewayTables(child, [database])._load(described_in(child.config))
 
@@ -369,14 +367,14 @@ def test_commands_show_what_a_number_gets(child, database):
     assert not router.routes("4930", 2, random.random), "workers know it at once"
     child.tables.gateways.put(child.tables.gateways.find(b"#cheap"), DISABLED, 0)
     known = Destinations(child.tables.destinations, 7, HybridClock())
-    switch(source, child.tables.gateways, known)  # as another node does, which hears of it
+    switch(source, child.tables.gateways, known)  # as a peer does when the change is replicated
     assert not router.routes("4930", 2, random.random)
     assert commands.call("dr_carrier_status", {})["Carriers"] == [{"ID": "cheap", "Enabled": "no"}]
     assert commands.call("dr_gw_status", ["a"])["State"] == "Active", "its gateways stay"
     assert commands.call("lb_list", {}) == {"Destinations": []}, "they take any number of calls"
 
 
-def test_a_rule_holds_at_its_time(child, database):
+def test_rule_applies_only_within_its_time_recurrence(child, database):
     insert(
         database,
         "INSERT INTO dr_rules (groupid, prefix, priority, gwlist, timerec)"
@@ -393,7 +391,7 @@ def test_a_rule_holds_at_its_time(child, database):
     assert found == [True, False]
 
 
-def test_a_set_of_a_table_goes_by_its_number(child, database, monkeypatch):
+def test_set_from_table_is_addressed_by_number(child, database, monkeypatch):
     insert(
         database,
         "INSERT INTO dispatcher (setid, destination, priority) VALUES (1, 'sip:192.0.2.4', 5)",
@@ -423,7 +421,7 @@ def test_a_set_of_a_table_goes_by_its_number(child, database, monkeypatch):
 
     source = GatewaySource(child.config.node.runtime_dir, child.tables.gateways)
     source.look(child.config.gateways)
-    gateways_from(source, child.tables.gateways)  # a worker has them too
+    gateways_from(source, child.tables.gateways)  # a worker has loaded them too
     assert [each["id"] for each in commands.call("lb_list", {})["Destinations"]] == [1]
     assert most() == {"pstn": 3, "conf": 2}
     assert commands.call("lb_resize", ["1", "conf", "0"]) == "OK"
@@ -432,9 +430,7 @@ def test_a_set_of_a_table_goes_by_its_number(child, database, monkeypatch):
     assert most() == {"pstn": 3, "conf": 2}
 
 
-def test_only_a_reload_that_is_told_to_forgets_what_was_switched_and_found_out(
-    child, database, monkeypatch
-):
+def test_reload_resets_gateway_state_only_on_request(child, database, monkeypatch):
     own = GatewaySetSettings.model_validate({"members": {"own": {"uri": "sip:192.0.2.9"}}})
     child.config = offered(child, {**child.config.gateways, "own": own}).config
     tables, commands = GatewayTables(child, [database]), Commands(child)

@@ -1,4 +1,4 @@
-"""The places that a node fills: its share is a limit of its own, beside that of all nodes."""
+"""Tests for gateway channel quotas per node, shared gateway state and health checks."""
 
 from __future__ import annotations
 
@@ -68,12 +68,12 @@ NOBODY_GONE: frozenset[int] = frozenset()
 
 
 def did(number: int, node: int = ME) -> bytes:
-    """The id of a call that a node has set up."""
+    """Return the dialog ID of a call that `node` set up."""
     return number.to_bytes(12, "little") + node.to_bytes(2, "little") + bytes(2)
 
 
 class Node:
-    """A node where workers take places and the clusterer says how many there are."""
+    """Node whose workers occupy gateway channels and whose clusterer sets the quota."""
 
     def __init__(self, child: Child) -> None:
         self.members = ProfileTable.create(None, 100, 1_000)
@@ -101,14 +101,14 @@ def node(child: Child) -> Node:
     return Node(child)
 
 
-def test_no_call_gets_a_place_before_there_is_a_share(node):
+def test_no_channel_is_granted_before_quota_is_set(node):
     assert not node.enter(1)
     assert node.members.size(KEY, NOW) == 0
     assert node.places.allow(b"north", 0) == 0
     assert not node.enter(1)
 
 
-def test_as_many_calls_as_the_share(node):
+def test_calls_are_limited_to_quota(node):
     node.places.allow(b"north", 5)
     assert [node.enter(number) for number in range(7)] == [True] * 5 + [False] * 2
     assert node.members.size(KEY, NOW) == node.calls() == 5
@@ -121,8 +121,8 @@ def test_as_many_calls_as_the_share(node):
     assert [node.enter(number) for number in (8, 9, 10)] == [True, True, False]
 
 
-def test_a_share_that_cannot_be_stored_now_is_stored_later(node):
-    """Somebody has the lock; until then calls may fill as many places as before."""
+def test_quota_update_is_retried_after_lock_timeout(node):
+    """While the lock is held elsewhere, the previous quota applies."""
     members, place = node.members, place_of(b"north")
     node.places.allow(b"north", 5)
     assert [node.enter(number) for number in range(2)] == [True, True]
@@ -139,7 +139,7 @@ def test_a_share_that_cannot_be_stored_now_is_stored_later(node):
         node.places.allow(b"north", 4)
 
 
-def test_the_limit_of_all_nodes_holds_as_well(node):
+def test_cluster_wide_limit_also_applies(node):
     node.places.allow(b"north", 5)
     for number in range(28):
         assert node.members.join(KEY, did(number, 2), 7, 0, NOW)  # replicas
@@ -147,13 +147,13 @@ def test_the_limit_of_all_nodes_holds_as_well(node):
     assert node.calls() == 2
 
 
-def test_emergency_calls_need_no_place_but_fill_one(node):
+def test_emergency_calls_bypass_quota_but_count(node):
     node.places.allow(b"north", 1)
     assert [node.enter(number, limit=0) for number in range(3)] == [True] * 3
     assert node.calls() == 3
 
 
-def test_a_gateway_without_a_limit_has_no_places(node):
+def test_unlimited_gateway_has_no_quota(node):
     trunks = node.places.trunks(NOBODY_GONE)
     assert trunks is not None
     assert trunks.keys() == {b"north"}
@@ -162,8 +162,8 @@ def test_a_gateway_without_a_limit_has_no_places(node):
     assert share_of(node.members, b"south", NOW) is None
 
 
-def test_a_gateway_that_has_lost_its_limit_has_places_for_all(node):
-    """Else the workers would go on with the share that they know."""
+def test_gateway_whose_limit_was_removed_gets_unlimited_quota(node):
+    """Otherwise the workers would keep applying the old quota."""
     node.places.allow(b"north", 5)
     usual = {"north": {"uri": "sip:192.0.2.50"}}
     sets = {"carriers": GatewaySetSettings.model_validate({"members": usual})}
@@ -173,7 +173,7 @@ def test_a_gateway_that_has_lost_its_limit_has_places_for_all(node):
     assert trunks[b"north"].limit == UNLIMITED
 
 
-def test_calls_that_are_counted_apart_have_places_of_their_own(node):
+def test_load_balancer_resources_have_separate_quotas(node):
     entry = GatewayEntry("lb", "sip:192.0.2.9", resource="pstn=4;transcoding=2")
     groups = {"lb": SimpleNamespace(members=[entry])}
     node.places._source = SimpleNamespace(look=lambda sets: True, groups=groups)
@@ -187,13 +187,13 @@ def test_calls_that_are_counted_apart_have_places_of_their_own(node):
     assert {each["name"]: each["load"] for each in shown} == {"pstn": 2, "transcoding": 1}
 
 
-def test_calls_of_nodes_that_are_gone_are_counted_until_they_end(node, monkeypatch):
-    """Anew if another one goes before all have been looked at."""
+def test_calls_of_departed_nodes_count_until_they_end(node, monkeypatch):
+    """The scan restarts if another node leaves before it completes."""
     calls = [did(number, 3 + number % 2) for number in range(8)]
     for call in calls:
         node.members.join(KEY, call, 7, 0, NOW)
     survey, north, left = Survey(node.members, ME), frozenset({b"north"}), []
-    monkeypatch.setattr(Survey, "ROWS", 19)  # so it looks at 950 of 1,000 places
+    monkeypatch.setattr(Survey, "ROWS", 19)  # so one pass covers 950 of 1,000 members
     for gone, is_known in (({3}, 0), ({3}, 1), ({4}, 0), ({3, 4}, 0), ({3, 4}, 1)):
         assert survey.tick(north, frozenset(gone), 0.0) == is_known
     monkeypatch.undo()
@@ -204,7 +204,7 @@ def test_calls_of_nodes_that_are_gone_are_counted_until_they_end(node, monkeypat
     assert left == [8, 7, 6]
 
 
-def test_calls_of_the_version_before_get_places_for_a_minute(node):
+def test_calls_from_previous_version_get_channels_for_a_minute(node):
     survey, placed = Survey(node.members, ME), []
     for number, now in enumerate((90.0, 94.0, 96.0, 160.0, 170.0)):
         node.members.join(KEY, did(number), 7, 0, NOW)
@@ -213,11 +213,11 @@ def test_calls_of_the_version_before_get_places_for_a_minute(node):
     assert placed == [1, 1, 3, 4, 4]
 
 
-def test_a_node_without_limits_need_not_look_for_calls(node):
+def test_node_without_limits_skips_call_scan(node):
     assert Survey(node.members, ME).tick(frozenset(), NOBODY_GONE, 0.0)
 
 
-def test_what_the_leader_is_told(node):
+def test_leader_receives_limit_and_demand(node):
     node.gateways.add(node.row, FULL, 3)
     node.places.allow(b"north", 5)
     trunks = node.places.trunks(NOBODY_GONE)
@@ -230,7 +230,7 @@ def test_what_the_leader_is_told(node):
     assert trunks[b"north"] == (20, 0, 4, 0)
 
 
-def test_calls_of_before_get_a_place_and_those_of_the_gone_are_counted(node):
+def test_existing_calls_get_channels_and_departed_nodes_are_counted(node):
     for number in range(3):
         node.members.join(KEY, did(number), 7, 0, NOW)
         node.members.join(KEY, did(number, 2), 7, 0, NOW)
@@ -244,7 +244,7 @@ def test_calls_of_before_get_a_place_and_those_of_the_gone_are_counted(node):
     assert (trunks[b"north"].calls, trunks[b"north"].left) == (3, 3)
 
 
-# -- What nodes of one site tell each other of gateways, and what outlives a restart --------------
+# -- Gateway state shared within a site, and across restarts --------------------------------------
 
 
 WALL = 1_700_000_000_000
@@ -254,7 +254,7 @@ KEPT = {
 
 
 class Site:
-    """One node: its own view of gateways over the facts that all share."""
+    """One node with its own gateway table, on top of the shared gateway state."""
 
     def __init__(self, child: Child, node: int, site: str) -> None:
         self.child = copy.copy(child)
@@ -267,7 +267,7 @@ class Site:
         self.seconds = 0
 
     def tick(self) -> int:
-        """A second passes; whether the gateway is down here."""
+        """Advance the timekeeper by one tick and return 1 if the gateway is down on this node."""
         self.seconds += 2
         self.keeper.tick(float(self.seconds), WALL + 1_000 * self.seconds)
         return self.table.get(self.table.find(b"north"), DOWN)
@@ -284,7 +284,7 @@ def berlin(child: Child) -> Site:
     return Site(child, 1, "berlin")
 
 
-def test_a_finding_holds_for_its_site(child, berlin):
+def test_health_check_result_applies_to_its_site(child, berlin):
     neighbour, munich = Site(child, 2, "berlin"), Site(child, 3, "munich")
     assert [each.tick() for each in (berlin, neighbour, munich)] == [0, 0, 0]
     berlin.find(down=True)
@@ -300,27 +300,27 @@ def test_a_finding_holds_for_its_site(child, berlin):
     assert Site(child, 4, "kiel").shown("other_sites") == {"berlin": "up", "munich": "down"}
 
 
-def test_a_gateway_is_listed_whatever_it_has_said(berlin):
+def test_gateway_with_non_utf_8_reason_is_listed(berlin):
     health.switch(berlin.table, berlin.table.find(b"north"), True, b"503 St\xf6rung", WALL)
     assert berlin.shown("reason") == "503 St\N{REPLACEMENT CHARACTER}rung"
 
 
-def test_what_is_switched_off_is_shown_so_before_any_worker_has_looked(child, berlin):
+def test_disabled_gateway_is_shown_before_any_worker_has_noticed(child, berlin):
     Commands(berlin.child).call("dr_gw_status", ["north", "0"])
     assert not Site(child, 2, "munich").shown("enabled")
 
 
-def test_who_has_no_gateways_asks_for_nobody(child, berlin):
-    """Or a node of its site with a higher number would leave that to it."""
+def test_node_without_gateways_does_not_claim_health_checks(child, berlin):
+    """Otherwise a node of the same site with a higher ID would leave the checks to it."""
     berlin.child.config = berlin.child.config.model_copy(update={"gateways": {}})
     berlin.tick()
     assert not [*Destinations(child.tables.destinations, 9, HybridClock()).all(SITE)]
 
 
-def test_the_timekeeper_tells_it_with_the_time_of_all_nodes(child, berlin):
+def test_timekeeper_publishes_site_with_wall_clock_version(child, berlin):
     ended = [os.eventfd(number) for number in (1, 0)]
     berlin.child.stop_fd, berlin.child.parent_fd = ended
-    os.eventfd_write(berlin.child.bell, 1)  # there is news as well
+    os.eventfd_write(berlin.child.bell, 1)  # a wakeup is pending as well
     before_s = int(time.time())
     assert timekeeper(berlin.child) == 0
     (fact,) = Destinations(child.tables.destinations, 9, HybridClock()).all(SITE)
@@ -329,7 +329,7 @@ def test_the_timekeeper_tells_it_with_the_time_of_all_nodes(child, berlin):
         os.close(fd)
 
 
-def test_a_restarted_node_goes_on_with_what_was_known(child, berlin, lines):
+def test_restarted_node_resumes_known_gateway_state(child, berlin, lines):
     berlin.tick()
     berlin.find(down=True)
     berlin.tick()
@@ -341,7 +341,7 @@ def test_a_restarted_node_goes_on_with_what_was_known(child, berlin, lines):
     assert "gateway is up again gateway=north" in lines[-1]
 
 
-def test_what_this_node_finds_out_is_in_the_history_once(child, berlin):
+def test_gateway_state_change_is_recorded_in_history_once(child, berlin):
     history = HistoryKeeper(berlin.child)
     history.tick(0.0, WALL)
     berlin.keeper = GatewayKeeper(berlin.child, history)
@@ -355,7 +355,7 @@ def test_what_this_node_finds_out_is_in_the_history_once(child, berlin):
     ]
 
 
-def test_the_first_node_of_a_site_that_is_up_asks_or_the_one_with_the_tag(child):
+def test_first_live_node_of_site_or_tag_holder_sends_pings(child):
     page, said = ClusterPage.create(None, 2, ["vip"]), SharedPage.create(None, 1 << 16)
     child.tables = replace(child.tables, cluster=page, cluster_status=said)
     sites = [Site(child, *each) for each in ((11, "berlin"), (12, "berlin"), (3, "munich"))]
@@ -383,9 +383,7 @@ def test_the_first_node_of_a_site_that_is_up_asks_or_the_one_with_the_tag(child)
     assert first.keeper._acts
 
 
-def test_a_gateway_in_doubt_is_asked_at_once_and_one_that_is_switched_off_never(
-    berlin, monkeypatch
-):
+def test_suspect_gateway_is_pinged_at_once_and_disabled_one_never(berlin, monkeypatch):
     asked = []
     berlin.tick()
     monkeypatch.setattr(berlin.keeper, "_ask", lambda *_: asked.append(berlin.seconds))
@@ -403,7 +401,7 @@ def test_a_gateway_in_doubt_is_asked_at_once_and_one_that_is_switched_off_never(
         assert len(asked) == questions
 
 
-def test_a_question_that_no_worker_has_heard_is_asked_again(berlin, monkeypatch):
+def test_ping_is_retried_if_no_worker_accepted_it(berlin, monkeypatch):
     heard = [False, True, False]
     monkeypatch.setattr(module, "send_to_owner", lambda *_: heard.pop(0))
     berlin.seconds = 60
@@ -412,8 +410,8 @@ def test_a_question_that_no_worker_has_heard_is_asked_again(berlin, monkeypatch)
     assert heard == [False]
 
 
-def test_each_gateway_that_has_a_row_is_asked_and_told_of(child, monkeypatch):
-    """No two questions have the same Call-ID, of whichever node, before or after a restart."""
+def test_each_gateway_with_a_row_is_pinged_and_published(child, monkeypatch):
+    """Each ping has a unique Call-ID, across nodes and restarts."""
     asked: list[bytes] = []
     monkeypatch.setattr(module, "send_to_owner", lambda *told: asked.append(told[-1]) or True)
     members = {"a": {"rowless": MEMBERS["south"], "north": MEMBERS["north"]}}
@@ -433,7 +431,7 @@ def test_each_gateway_that_has_a_row_is_asked_and_told_of(child, monkeypatch):
     assert (len({*call_ids}), gateways, found) == (6, names * 3, [1] * 6)
 
 
-def test_rules_go_by_the_seconds_of_the_wall_clock(berlin, monkeypatch):
+def test_time_recurrences_use_wall_clock_seconds(berlin, monkeypatch):
     walls = []
     monkeypatch.setattr(Recurrences, "look", lambda _, _source, wall: walls.append(wall))
     for now in (2.0, 2.9, 3.0):
@@ -441,7 +439,7 @@ def test_rules_go_by_the_seconds_of_the_wall_clock(berlin, monkeypatch):
     assert walls == [WALL // 1_000 + 2, WALL // 1_000 + 3]
 
 
-def test_a_turn_asks_some_of_many_gateways(berlin, monkeypatch):
+def test_pings_per_tick_are_limited(berlin, monkeypatch):
     asked = []
     monkeypatch.setattr(berlin.keeper, "_ask", lambda *_: asked.append(berlin.seconds))
     monkeypatch.setattr(module, "AT_ONCE", 3)
@@ -460,7 +458,7 @@ def test_a_turn_asks_some_of_many_gateways(berlin, monkeypatch):
     assert len(asked) == 3
 
 
-def test_while_calls_tell_how_a_gateway_is_nobody_asks_it(berlin, monkeypatch):
+def test_gateway_with_recent_traffic_is_not_pinged(berlin, monkeypatch):
     asked = []
     berlin.tick()
     monkeypatch.setattr(berlin.keeper, "_ask", lambda *_: asked.append(berlin.seconds))
@@ -475,8 +473,8 @@ def test_while_calls_tell_how_a_gateway_is_nobody_asks_it(berlin, monkeypatch):
     assert asked[0] - last in (28, 30), "after the interval of its set"
 
 
-def test_no_gateway_seems_down_while_there_are_no_connections(berlin):
-    """Nor is an account registered before."""
+def test_no_pings_until_streams_process_is_ready(berlin):
+    """Trunk registration waits as well."""
     north = {"uri": "sip:192.0.2.50", "username": "us", "password": "x", "register_seconds": 300}
     sets = {"carriers": GatewaySetSettings.model_validate({"members": {"north": north}})}
     berlin.child.config = berlin.child.config.model_copy(update={"gateways": sets})
@@ -498,7 +496,7 @@ def test_no_gateway_seems_down_while_there_are_no_connections(berlin):
     assert found == (2, NOT_REGISTERED), "nor by a node that stands by"
 
 
-def test_a_finding_that_cannot_be_told_now_is_told_a_second_later(child, berlin):
+def test_state_change_is_published_again_after_lock_timeout(child, berlin):
     neighbour, facts = Site(child, 2, "berlin"), child.tables.destinations
     berlin.tick(), berlin.find(down=True)
     stripes = range(facts.stripe_mask + 1)
@@ -511,7 +509,7 @@ def test_a_finding_that_cannot_be_told_now_is_told_a_second_later(child, berlin)
     assert [each.tick() for each in (neighbour, berlin, neighbour)] == [0, 1, 1]
 
 
-def test_a_command_holds_until_the_description_says_something_else(child):
+def test_enable_command_applies_until_configured_state_changes(child):
     known = Destinations(child.tables.destinations, ME, HybridClock())
     for before, wanted, now in product((True, False), repeat=3):
         want(GatewayEntry("north", "", before), wanted, known, WALL)
@@ -519,7 +517,7 @@ def test_a_command_holds_until_the_description_says_something_else(child):
         assert found == (wanted if now == before else now)
 
 
-def test_a_command_that_the_description_has_overtaken_does_not_come_back(child):
+def test_command_superseded_by_configuration_does_not_return(child):
     known = Destinations(child.tables.destinations, ME, HybridClock())
     keeper, table, found = GatewayKeeper(child), child.tables.gateways, []
     row = table.claim(b"north", NOW)
@@ -542,7 +540,7 @@ def test_a_command_that_the_description_has_overtaken_does_not_come_back(child):
     assert found == [False, False, True, False, False, True]
 
 
-def test_a_command_about_a_carrier_is_overtaken_too_and_one_that_is_cut_off_is_none(child):
+def test_carrier_command_is_superseded_too_and_truncated_one_ignored(child):
     known = Destinations(child.tables.destinations, ME, HybridClock())
     source = GatewaySource(Path(), child.tables.gateways)
     source.read = {"carriers": {name: [False, False, "", []] for name in "ab"}}
@@ -552,7 +550,7 @@ def test_a_command_about_a_carrier_is_overtaken_too_and_one_that_is_cut_off_is_n
     assert [is_wanted(each, known) for each in source.carriers] == [False, False]
 
 
-def test_priorities_of_a_dispatcher_say_only_who_follows(node):
+def test_dispatcher_priorities_only_order_failover(node):
     entry = GatewayEntry("north", "sip:192.0.2.1")
     groups = {
         t: Group("weight", 30, False, t, 1, [entry]) for t in ("", "dr_gateways", "dispatcher")
@@ -562,7 +560,7 @@ def test_priorities_of_a_dispatcher_say_only_who_follows(node):
     assert [sets[table].by_turns for table in groups] == [False, False, True]
 
 
-def test_rules_hold_at_their_times():
+def test_rules_are_active_within_their_time_recurrence():
     holds = {0: False, 1: True}
     book = SimpleNamespace(holds=holds.__getitem__, set_holds=holds.__setitem__)
     daily = "UTC|20260101T120000||PT2H|DAILY"
@@ -577,7 +575,7 @@ def test_rules_hold_at_their_times():
     assert found == [(False, True), (True, False), (True, False), (False, True)]
 
 
-# -- `ds_reload` beside a read of the tables that began before it ---------------------------------
+# -- `ds_reload` while an earlier load is in progress ---------------------------------------------
 
 
 @pytest.fixture
@@ -591,7 +589,7 @@ def config(tmp_path: Path) -> Config:
 
 
 class Storage:
-    """Reads the tables when time passes: once for somebody else, then for each question."""
+    """Fake storage process that finishes a load in progress, then one load per request."""
 
     def __init__(self, child: Child) -> None:
         self.table, self.questions = child.tables.gateways, 1
@@ -609,7 +607,7 @@ class Storage:
             self.table.note_reading(False)
 
 
-def test_what_was_read_before_is_no_answer(child, monkeypatch):
+def test_reload_is_not_satisfied_by_earlier_load(child, monkeypatch):
     storage = Storage(child)
     monkeypatch.setattr(gateways, "storage_mailbox", lambda _: storage)
     monkeypatch.setattr(Child, "beat", lambda _: storage.beat())
@@ -621,9 +619,9 @@ def test_what_was_read_before_is_no_answer(child, monkeypatch):
             commands.reg_reload(**{which: "sip:x"})
 
 
-def test_a_capacity_is_changed_until_a_reload_in_the_first_row_of_a_full_table(child, monkeypatch):
+def test_lb_resize_of_first_row_in_full_table_lasts_until_reload(child, monkeypatch):
     child.tables = replace(child.tables, gateways=GatewayTable.create(None, 1))
-    child.tables.gateways.claim(b"north", 2**32 - 1)  # so that no other gets its row
+    child.tables.gateways.claim(b"north", 2**32 - 1)  # so that no other gateway takes its row
     child.config = child.config.model_copy(update={"gateways": child.config.gateways | SETS})
     storage, commands, found = Storage(child), gateways.GatewayCommands(child), []
     monkeypatch.setattr(gateways, "storage_mailbox", lambda _: storage)
@@ -634,18 +632,18 @@ def test_a_capacity_is_changed_until_a_reload_in_the_first_row_of_a_full_table(c
     assert found == [3, 30]
 
 
-# -- When gateways are asked whether they are there ------------------------------------------------
+# -- Scheduling of OPTIONS pings -------------------------------------------------------------------
 
 
 EACH_MINUTE = [0, 60, 120]
-WORRIED = [*range(60), *range(69, 130, 10)]  # each second, and after a minute more rarely
+WORRIED = [*range(60), *range(69, 130, 10)]  # every second for a minute, then less often
 
 
 @pytest.mark.parametrize(
     ("entry", "interval", "down", "heard_s", "asked"),
     [
         ({}, 60, 0, 0, EACH_MINUTE),
-        ({}, 60, 0, 1_050, [110]),  # a call has told that it is there
+        ({}, 60, 0, 1_050, [110]),  # a call has shown that the gateway is up
         ({"our_name": "sbc.example.com"}, 60, 0, 1_050, EACH_MINUTE),
         ({}, 60, 1, 1_050, WORRIED),
         ({}, 5, 1, 0, [*range(60), *range(64, 130, 5)]),
@@ -654,7 +652,7 @@ WORRIED = [*range(60), *range(69, 130, 10)]  # each second, and after a minute m
         ({"probing": ASKED_NEVER}, 60, 1, 0, []),
     ],
 )
-def test_a_gateway_is_asked_when_nothing_else_tells_how_it_is(
+def test_gateway_is_pinged_when_no_traffic_shows_its_state(
     node, entry, interval, down, heard_s, asked
 ):
     keeper, north = GatewayKeeper(node.child), GatewayEntry("north", "sip:192.0.2.50", **entry)

@@ -1,4 +1,4 @@
-"""Generations of workers over time: every pair of signals, at every moment of the first."""
+"""Tests for worker generations, including every pair of signals at every point in time."""
 
 from __future__ import annotations
 
@@ -36,20 +36,20 @@ def places_of(system: System) -> list[int]:
     return [slot.index for slot in system.generations.serving.slots]
 
 
-def test_there_are_as_many_workers_as_there_may_be(system):
+def test_worker_count_is_clamped_to_valid_range(system):
     for more, wanted in ((99, 64), (-99, 1)):
         system.generations.want(more)
         assert system.generations.wanted == wanted
 
 
-def test_a_single_worker_is_replaced_as_several_are(system):
+def test_single_worker_is_replaced_like_several(system):
     less, more = system.send(signal.SIGTTOU), system.send(signal.SIGTTIN)
     script = [less, *system.passes(9), more, *system.passes(9), system.send(signal.SIGTERM)]
     assert system.run(*script) == 0
     assert (len(places_of(system)), system.said("workers starting")) == (2, 2)
 
 
-def test_who_takes_long_to_end_keeps_no_datagram_waiting(system):
+def test_slow_exiting_worker_does_not_delay_datagrams(system):
     system.lingering = {1}
     more = [system.send(signal.SIGTTIN), *system.passes(2)]
     assert system.run(*more, *more, system.send(signal.SIGTERM)) == 0
@@ -57,8 +57,8 @@ def test_who_takes_long_to_end_keeps_no_datagram_waiting(system):
     assert system.longest_unread <= 0.5
 
 
-def test_an_old_worker_that_is_dead_does_not_keep_the_service_manager_waiting(system):
-    """Its place stays for as long as a call rings at another one."""
+def test_dead_old_worker_does_not_starve_systemd_watchdog(system):
+    """Its slot remains as long as a call is ringing at another worker of its generation."""
     fed: list[float] = []
     system.property.manager.watchdog_s = 2.0
     system.property.manager.alive = lambda: fed.append(system.machine.clock)
@@ -69,7 +69,7 @@ def test_an_old_worker_that_is_dead_does_not_keep_the_service_manager_waiting(sy
     assert len(fed) >= 4
 
 
-def test_who_ends_when_it_is_to_take_over_is_replaced(system):
+def test_worker_that_exits_during_handover_is_replaced(system):
     system.mute = {1003, 1004, 1005}
     assert (
         system.run(system.send(signal.SIGTTIN), *system.passes(20), system.send(signal.SIGTERM))
@@ -97,7 +97,7 @@ def any_revision(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("workers.supervisor.reload.changes", lambda old, new: [])
 
 
-def test_a_reload_without_a_number_keeps_what_was_asked_for_by_signal(system):
+def test_reload_without_worker_count_keeps_count_set_by_signal(system):
     system.verdict = revision(None, *system.generations.serving.endpoints)
     script = [system.send(signal.SIGTTIN), *system.passes(5), system.send(signal.SIGHUP)]
     assert system.run(*script, *system.passes(5), system.send(signal.SIGTERM)) == 0
@@ -106,14 +106,14 @@ def test_a_reload_without_a_number_keeps_what_was_asked_for_by_signal(system):
 
 
 @pytest.mark.parametrize(("count", "last"), [(2, "reloaded"), (3, "workers gone")])
-def test_a_reload_goes_on_as_soon_as_the_others_are_ready(system, count, last):
-    """They wake nobody: the supervisor has to look, oftener than for those that hang."""
+def test_reload_proceeds_as_soon_as_children_are_ready(system, count, last):
+    """Children do not wake the supervisor, so it must poll faster than it checks for hangs."""
 
     def live() -> None:
         system.live()
         if system.said("reloaded") and system.generations.coming:
             unread.append(system.machine.clock - waits[-1])
-        if system.property.done["all woken"]:  # by the offer
+        if system.property.done["all woken"]:  # woken by the revision offer
             waits.append(system.machine.clock)
         if system.said(last):
             system.machine.signals.append(signal.SIGQUIT)
@@ -127,7 +127,7 @@ def test_a_reload_goes_on_as_soon_as_the_others_are_ready(system, count, last):
     assert (waits[-1] - waits[0] < WATCH_S, max(unread) < 0.01) == (True, True)
 
 
-def test_a_storm_of_signals_leaves_few_generations(system):
+def test_signal_storm_leaves_limited_number_of_generations(system):
     system.calls = dict.fromkeys(range(PLACES), 1)
     most = 0
 
@@ -143,9 +143,9 @@ def test_a_storm_of_signals_leaves_few_generations(system):
     assert gone[:20] == [f"workers gone {{'generation': {n}}}" for n in range(1, 21)]
 
 
-def test_a_new_generation_begins_where_as_many_workers_as_there_may_be_have_room(system):
+def test_new_generation_starts_only_with_space_for_maximum_workers(system):
     generations = system.generations
-    # Of 192 places two are taken, and 64 asked.
+    # Of 192 worker positions, two are taken and 64 are required.
     for others, is_idle in (([126], True), ([127], False), ([1] * 7, True), ([1] * 8, False)):
         generations.leaving = [SimpleNamespace(slots=range(count)) for count in others]
         assert generations.idle == is_idle
@@ -153,7 +153,7 @@ def test_a_new_generation_begins_where_as_many_workers_as_there_may_be_have_room
     assert (generations.coming, generations.wanted) == (None, 3), "it has to wait"
 
 
-def test_old_workers_read_on_at_every_address_that_the_new_ones_have_not(system):
+def test_old_workers_keep_reading_addresses_that_new_ones_lack(system):
     def reload(*hosts: int) -> list[Any]:
         wanted = revision(1, *(Endpoint(f"127.0.0.{host}", 5060) for host in hosts))
         write = lambda: setattr(system, "verdict", wanted)  # noqa: E731
@@ -173,14 +173,14 @@ def test_old_workers_read_on_at_every_address_that_the_new_ones_have_not(system)
     assert system.property.used == {Endpoint(f"127.0.0.{host}", 5060) for host in range(2, 9)}
 
 
-def test_a_call_at_any_old_worker_may_ring_for_as_long_as_the_file_says(system):
+def test_call_at_old_worker_may_ring_until_timer_c(system):
     system.property.config.limits.timer_c_seconds, system.calls, gone = 30, {1: 1}, []
     look = [*system.passes(2), lambda: gone.append(system.said("workers gone"))]
     script = [system.send(signal.SIGTTIN), *look, system.world.later(85), *look, *look, *look]
     assert (system.run(*script, system.send(signal.SIGTERM)), gone[:2], gone[3]) == (0, [0, 0], 1)
 
 
-def test_new_workers_are_not_ready_while_one_of_them_is_dead(system):
+def test_new_generation_is_not_ready_while_a_worker_is_dead(system):
     generations = system.generations
     generations.renew("a reload", 2, (OTHER,), hold=True)
     system.live()
@@ -190,7 +190,7 @@ def test_new_workers_are_not_ready_while_one_of_them_is_dead(system):
     assert not generations.ready
 
 
-def test_a_program_that_takes_over_counts_on_from_workers_that_were_given_up(system):
+def test_generation_numbers_after_upgrade_skip_abandoned_ones(system):
     generations = system.generations
     for _ in range(2):
         generations.renew("a signal", 3, (OTHER,))
@@ -206,7 +206,7 @@ def test_a_program_that_takes_over_counts_on_from_workers_that_were_given_up(sys
     assert after.coming.number == 4
 
 
-def test_workers_that_are_gone_leave_no_descriptor(system):
+def test_exited_workers_leak_no_descriptors(system):
     fds: list[int] = []
     note = lambda: fds.extend(system.world.stop_fds)  # noqa: E731
     more, stop = system.send(signal.SIGTTIN), system.send(signal.SIGTERM)
@@ -214,8 +214,8 @@ def test_workers_that_are_gone_leave_no_descriptor(system):
     assert [*map(is_open, fds)] == [True, False, False]
 
 
-def test_term_waits_for_what_is_under_way_and_not_longer_than_it_may():
-    away = "192.0.2.1"  # an address that another node has by now: nobody could answer
+def test_sigterm_drains_calls_until_drain_timeout():
+    away = "192.0.2.1"  # an address that has moved to another node, so no response could be sent
     for host, hang_up_s, expected_s in (
         ("127.0.0.1", 3.0, 3.0),
         ("::1", 100.0, 20.0),
@@ -238,8 +238,8 @@ def test_term_waits_for_what_is_under_way_and_not_longer_than_it_may():
         system.world.close()
 
 
-def test_nobody_is_sent_away_before_he_knows_that_the_server_stops(system):
-    """Else a phone would get no answer to what its worker has yet to read."""
+def test_no_worker_is_stopped_before_it_has_seen_the_shutdown(system):
+    """Otherwise requests that the worker has not read yet would get no response."""
     slots, places = system.generations.serving.slots, system.places
     for slot in slots:
         slot.pid = 1_000 + slot.index
@@ -309,7 +309,7 @@ def test_every_pair_of_events_at_every_moment(first):
         orders = {system.places.ordered(place) for place in range(PLACES)}
         assert orders <= {WorkerCommand.GONE, WorkerCommand.LEAVE}, (second, moment)
         system.world.close()
-    gc.collect()  # the maps of all of their areas
+    gc.collect()  # free the shared memory mappings
     if first == "TTIN":
         assert {
             GenerationStep.PREPARING,
@@ -320,7 +320,7 @@ def test_every_pair_of_events_at_every_moment(first):
 
 
 class Scarce:
-    """Everything a supervisor does its work with; one call of all fails for want of memory."""
+    """Fault injector: the n-th call to a supervisor resource raises MemoryError."""
 
     def __init__(self, system: System, fails: int) -> None:
         self.left = fails
@@ -353,7 +353,7 @@ class Scarce:
         return Guarded()
 
 
-def test_whatever_fails_once_a_new_generation_takes_over_all_the_same():
+def test_new_generation_takes_over_despite_any_single_failure():
     left = fails = 0
     while left <= 0:
         system, fails = System(), fails + 1

@@ -1,4 +1,4 @@
-"""What `sipherd health` says of a server, from the pages that its processes write."""
+"""Tests for `sipherd health`, which reads the status pages that the processes write."""
 
 from __future__ import annotations
 
@@ -67,7 +67,7 @@ WALL = 1_800_000_000_000
 
 @pytest.fixture
 def pages(child: Child) -> Pages:
-    """Two workers that serve, and a supervisor that has given a sign of life."""
+    """Return the status pages of two serving workers and a supervisor with a recent heartbeat."""
     tables = child.tables
     for place in (0, 1):
         tables.places.enter(place, 1, WorkerCommand.SERVE)
@@ -83,13 +83,13 @@ def says(pages: Pages, later_ms: int = 0) -> tuple[int, str]:
     return int(found.status), found.why
 
 
-def test_the_rows_are_those_of_the_family():
+def test_first_worker_row_matches_supervisor_layout():
     assert FIRST_WORKER_ROW == ROW_OF_THE_FIRST
 
 
 def test_a_server_serves_once_a_worker_does(child, pages):
     assert says(pages) == (0, "serving")
-    pages.slots.claim(0, 49, "supervisor", 1_001)  # it has not looked at anybody yet
+    pages.slots.claim(0, 49, "supervisor", 1_001)  # the supervisor has no heartbeat yet
     assert says(pages) == (0, "serving")
     for place in (0, 1):
         pages.places.begin(place)
@@ -100,13 +100,14 @@ def test_a_server_serves_once_a_worker_does(child, pages):
     assert says(pages) == (1, "not serving: the server stops")
 
 
-def test_what_gives_no_sign_of_life(pages):
-    leaving = FIRST_WORKER_ROW + 2  # nobody sends phones there, whatever it does
+def test_missing_heartbeats_are_reported(pages):
+    # a draining worker gets no new traffic, so its state is irrelevant
+    leaving = FIRST_WORKER_ROW + 2
     pages.places.enter(2, 1, WorkerCommand.DRAIN), pages.places.reach(2, WorkerPhase.SERVING)
     pages.slots.claim(leaving, 52, "udp worker 3", 1_001), pages.slots.beat(leaving, 1)
     assert says(pages, 599)[0] == 0
     assert says(pages, 600) == (1, "not serving: no process gives a sign of life for 0.7 s")
-    pages.slots.beat(0, NOW + 400)  # so the workers alone are at something long
+    pages.slots.beat(0, NOW + 400)  # so only the workers are busy
     assert says(pages, 800)[0] == 0
     assert says(pages, 1_000) == (1, "not serving: no process gives a sign of life for 1.1 s")
     pages.slots.beat(FIRST_WORKER_ROW, NOW + 1_900)
@@ -118,7 +119,7 @@ def test_what_gives_no_sign_of_life(pages):
     assert "the supervisor is frozen" in says(pages, 10_400)[1]
 
 
-def test_a_worker_counts_in_any_place_and_a_supervisor_from_its_first_look(pages):
+def test_workers_count_at_any_position_and_supervisor_from_first_beat(pages):
     pages.slots.claim(0, 49, "supervisor", 1_001)
     assert says(pages, 899) == says(pages, -5_000) == (0, "serving")
     last = PLACES - 1
@@ -150,7 +151,7 @@ def database(state: str, loaded: bool) -> bytes:
         (database("up", True), 0, "serving"),
     ],
 )
-def test_rows_of_a_database(child, pages, page, status, why):
+def test_health_depends_on_database_load_state(child, pages, page, status, why):
     if page:
         pages.storage.write(page)
     assert says(pages) == (0, "serving"), "without a database, it is left from an earlier run"
@@ -176,10 +177,10 @@ PEER = {"node_id": 2, "next_hop": 2, "heard_ms_ago": 90}
         ({"enabled": False}, {}, "an operator has taken this node out of the cluster"),
         ({}, {"next_hop": 0, "heard_ms_ago": 4_200}, "node 2 is out of reach for 4 s"),
         ({}, {"next_hop": 0, "heard_ms_ago": None}, "node 2 is out of reach"),
-        ({}, {"next_hop": 0, "heard_ms_ago": 10**12}, ""),  # it was stopped in good order
+        ({}, {"next_hop": 0, "heard_ms_ago": 10**12}, ""),  # the peer shut down cleanly
     ],
 )
-def test_other_nodes(child, pages, status, peer, why):
+def test_health_reflects_cluster_synchronization(child, pages, status, peer, why):
     cluster = {"enabled": True, "synced": True, "why": "", "peers": [PEER, PEER | peer], **status}
     page = child.tables.cluster_status = Page.create(None)
     pages = pages_of(child.tables)
@@ -193,7 +194,7 @@ def test_other_nodes(child, pages, status, peer, why):
     assert "nothing is heard of other nodes for 5 s" in judge(pages, NOW, WALL + 5_001).why
 
 
-def test_two_sides_of_a_split_say_so(pages):
+def test_possible_split_brain_is_reported(pages):
     peer = PEER | {"next_hop": 0, "heard_ms_ago": 9_000}
     status = {"enabled": True, "synced": True, "why": "", "peers": [peer]}
     tags = [{"Tag": "vip", "State": "active"}, {"Tag": "night", "State": "backup"}]
@@ -205,21 +206,22 @@ def test_two_sides_of_a_split_say_so(pages):
     )
 
 
-def test_no_server_and_a_question_that_is_refused(tmp_path, capsys, monkeypatch):
+def test_health_without_server_and_with_invalid_config(tmp_path, capsys, monkeypatch):
     file = tmp_path / "s.toml"
     file.write_text("")
     words = "health", "-c", str(file)
     stopped = (1, f"not serving: no server runs in {tmp_path}/var\n", "")
     assert called(capsys, monkeypatch, *words) == stopped
     (tmp_path / "var").mkdir()
-    (tmp_path / "var" / "sipherd.lock").write_text(f"{os.getpid()}\n")  # of a dead one
+    # stale lock file of a dead server
+    (tmp_path / "var" / "sipherd.lock").write_text(f"{os.getpid()}\n")
     assert called(capsys, monkeypatch, *words) == stopped
     file.write_text("[node]\nruntime_dir = 3\n")
     status, _, err = called(capsys, monkeypatch, *words)
     assert (status, "must be the name of a folder" in err) == (int(HealthStatus.UNKNOWN), True)
 
 
-def test_the_server_of_another_user_is_not_asked(tmp_path):
+def test_server_of_another_user_cannot_be_queried(tmp_path):
     user = os.geteuid()
     tmp_path.chmod(0)
     os.seteuid(user or 65_534)
@@ -236,7 +238,7 @@ def test_the_server_of_another_user_is_not_asked(tmp_path):
 
 
 class Waiter:
-    """Who asks the server of this process from outside; `then` is what happens while he sleeps."""
+    """Fake environment of a waiting CLI command; `then` maps the n-th sleep to an action."""
 
     def __init__(self, child: Child, monkeypatch: pytest.MonkeyPatch) -> None:
         self.folder, self.slept, self.signals = child.config.node.runtime_dir, 0, []
@@ -270,14 +272,14 @@ def waiter(child: Child, pages: Pages, monkeypatch: pytest.MonkeyPatch) -> Itera
         ("frozen", [(at, signal.SIGKILL) for at in range(4)]),
     ],
 )
-def test_a_server_is_asked_to_stop_once_and_killed_if_it_does_not(waiter, pages, state, signals):
+def test_stop_sends_sigterm_once_then_sigkill(waiter, pages, state, signals):
     if state == "stops":
         pages.places.stop()
     for place in (0, 1) if state in ("slow", "frozen") else ():
         pages.slots.beat(FIRST_WORKER_ROW + place, 1)
     if state == "frozen":
         pages.slots.claim(0, NOBODY, "supervisor", 1_001), pages.slots.beat(0, 1)
-    if state != "frozen":  # for a moment the file names nobody
+    if state != "frozen":  # the lock file is briefly empty
         write = (waiter.folder / LOCK).write_text
         waiter.then = {1: partial(write, ""), 2: partial(write, str(os.getpid()))}
     waiter.then[4] = waiter.end
@@ -285,7 +287,7 @@ def test_a_server_is_asked_to_stop_once_and_killed_if_it_does_not(waiter, pages,
     assert waiter.signals == [(at, os.getpid(), number) for at, number in signals]
 
 
-def test_a_server_that_takes_the_place_of_one_that_is_gone_is_stopped_too(waiter, monkeypatch):
+def test_stop_also_stops_server_that_replaces_exited_one(waiter, monkeypatch):
     def gone(pid: int, number: int) -> None:
         waiter.signals.append((pid, number))
         raise ProcessLookupError
@@ -296,7 +298,7 @@ def test_a_server_that_takes_the_place_of_one_that_is_gone_is_stopped_too(waiter
     assert waiter.signals == [(os.getpid(), signal.SIGTERM), (4_242, signal.SIGTERM)]
 
 
-def test_a_server_whose_files_are_not_whole_yet_is_one_that_starts(waiter):
+def test_server_with_incomplete_files_counts_as_starting(waiter):
     for name in ("storage.state", RELOADS):
         (waiter.folder / name).unlink()
         (waiter.folder / name).touch()
@@ -305,16 +307,16 @@ def test_a_server_whose_files_are_not_whole_yet_is_one_that_starts(waiter):
         reload(waiter.folder)
 
 
-def test_files_that_may_not_be_read_are_not_those_of_a_start(waiter, monkeypatch):
+def test_unreadable_files_give_unknown_status(waiter, monkeypatch):
     monkeypatch.setattr(health, "is_in_use", lambda _: True)
     (waiter.folder / "processes.table").chmod(0)
     with without_rights():
         assert health.look(waiter.folder).status is HealthStatus.UNKNOWN
 
 
-def test_who_reloads_waits_for_a_reload_that_began_after_he_asked(waiter, child):
+def test_reload_waits_for_reload_that_began_after_its_request(waiter, child):
     page = child.tables.reloads
-    ReloadOutcome(5, 4).write(page)  # one is under way
+    ReloadOutcome(5, 4).write(page)  # a reload is in progress
     waiter.then[1] = partial(ReloadOutcome(6, 5, 8).write, page)
     waiter.then[2] = partial(ReloadOutcome(6, 6, 9).write, page)
     assert reload(waiter.folder).edition == 9
@@ -327,7 +329,7 @@ def test_who_reloads_waits_for_a_reload_that_began_after_he_asked(waiter, child)
         reload(waiter.folder)
 
 
-def test_who_asks_waits_for_a_server_that_starts_but_not_for_ever(waiter):
+def test_client_waits_limited_time_for_starting_server(waiter):
     descriptors = {*os.listdir("/proc/self/fd")}
     for timeout_s, until_s in ((1.0, 1), (60.0, 1 + 10)):
         with pytest.raises(NotRunning):
@@ -336,7 +338,7 @@ def test_who_asks_waits_for_a_server_that_starts_but_not_for_ever(waiter):
     assert {*os.listdir("/proc/self/fd")} <= descriptors
 
 
-def test_who_watches_hears_of_changes_but_not_of_a_moment(waiter, pages):
+def test_watch_reports_changes_but_ignores_brief_ones(waiter, pages):
     def beat(at: int) -> None:
         pages.slots.beat(FIRST_WORKER_ROW, at)
 
@@ -349,7 +351,7 @@ def test_who_watches_hears_of_changes_but_not_of_a_moment(waiter, pages):
     waiter.slept = 0
     (file := waiter.folder / "s.toml").write_text('node.runtime_dir = "."')
     waiter.then = {1: partial(beat, 1), 7: partial(beat, NOW), 9: pages.places.stop}
-    waiter.then[40] = lambda: 1 / 0  # ends it
+    waiter.then[40] = lambda: 1 / 0  # ends the watch
     with open(waiter.folder / "heard", "w") as heard, redirect_stdout(heard):
         assert quick_commands.pid(file) == 0
         with pytest.raises(ZeroDivisionError):
@@ -361,7 +363,7 @@ def test_who_watches_hears_of_changes_but_not_of_a_moment(waiter, pages):
     assert waiter.slept - began == 8, "a second, on a machine that is too busy for all looks"
 
 
-# -- Metrics for Prometheus: what is exported, and what a scraper or a stranger is answered -------
+# -- Prometheus metrics and the metrics HTTP endpoint ---------------------------------------------
 
 
 ROOT = Path(__file__).resolve().parents[3]
@@ -385,7 +387,7 @@ CLUSTER = {"clusters": [{"status": STATUS, "list": LISTED}]}
 
 @pytest.fixture
 def whole(tmp_path: Path, log: Log) -> Iterator[Child]:
-    """A node with everything switched on."""
+    """Yield a node with all features enabled."""
     text = f"""
     node = {{ id = 1, secret = "0123456789abcdef", runtime_dir = "{tmp_path}" }}
     location.capacity = 1000
@@ -407,7 +409,7 @@ def whole(tmp_path: Path, log: Log) -> Iterator[Child]:
 
 
 def samples(child: Child) -> dict[str, float]:
-    """What a scraper reads: name with labels, and value."""
+    """Scrape the metrics and return the values by name and labels."""
     text = NodeMetrics(child).text().decode()
     return {
         sample.name + "".join(f" {key}={value}" for key, value in sorted(sample.labels.items())): (
@@ -437,7 +439,7 @@ def test_every_statistic_has_a_metric_of_its_own(whole):
     assert b"# HELP sipherd_core_timestamp Seconds since the start.\n" in NodeMetrics(whole).text()
 
 
-def test_calls_of_other_nodes_count_and_what_nobody_knows_is_left_out(whole, monkeypatch):
+def test_metrics_include_peer_calls_and_omit_unknown_values(whole, monkeypatch):
     reserved = {"real_used_size": 5_000}
     monkeypatch.setattr(metrics, "private_memory", lambda _: private_memory(os.getpid()) | reserved)
     table = whole.tables.profiles
@@ -459,7 +461,7 @@ def test_calls_of_other_nodes_count_and_what_nobody_knows_is_left_out(whole, mon
     assert found["sipherd_cluster_report_age_seconds"] >= 60
 
 
-def test_gateways_without_tracked_calls_have_figures_too(child):
+def test_gateways_have_metrics_without_dialog_tracking(child):
     members = {name: {"uri": "sip:192.0.2.8", "calls": 5} for name in ("north", "south", "new")}
     sets = {"c": GatewaySetSettings.model_validate({"members": members})}
     child.config, table = child.config.model_copy(update={"gateways": sets}), child.tables.gateways
@@ -475,7 +477,7 @@ def test_gateways_without_tracked_calls_have_figures_too(child):
     assert not any("gateway=new" in name for name in found), "no worker knows of it yet"
 
 
-def test_all_that_a_policy_has_counted_is_counted_anew(child):
+def test_policy_counters_can_be_reset(child):
     child.config = with_one(child.config, "metrics", "counters", ("a", "b", "c"))
     for name in "abc":
         Figures(child.tables.figures, "abc").count(name, 5)
@@ -483,7 +485,7 @@ def test_all_that_a_policy_has_counted_is_counted_anew(child):
     assert [*Statistics(child).values(["policy:"]).values()] == [0, 5, 0]
 
 
-def test_each_cluster_counts_and_none_before_it_is_told_of(whole):
+def test_each_cluster_has_metrics_once_its_status_is_published(whole):
     second = {"status": STATUS | {"cluster_id": 2}, "list": LISTED}
     known = {"clusters": [*CLUSTER["clusters"], second], "at": wall_ms() + 10**9}
     whole.tables.cluster_status.write(orjson.dumps(known))
@@ -498,7 +500,7 @@ def test_each_cluster_counts_and_none_before_it_is_told_of(whole):
     assert not [name for name in found if name.startswith(("sipherd_database_", "sipherd_peer_"))]
 
 
-def test_what_is_read_from_tables_when_somebody_asks(whole):
+def test_derived_statistics_are_read_from_tables(whole):
     tables, began = whole.tables, int(time.time())
     tables.slots.counters(3).add(counters.DNS_QUERIES, 4)
     assert tables.location.commit(b"a@example.com", 0, b"record", 2**31, 3)
@@ -535,7 +537,7 @@ def test_what_is_read_from_tables_when_somebody_asks(whole):
     assert statistics.kinds(["dns_total_queries"]) == {"dns:dns_total_queries": "incremental"}
 
 
-def test_alarms_and_balancers_see_the_same(child, pages, monkeypatch):
+def test_metrics_and_health_endpoint_agree(child, pages, monkeypatch):
     endpoint = MetricsEndpoint(child, ADDRESS, Forks(child))
 
     def figures() -> tuple[float, float, int]:
@@ -551,7 +553,7 @@ def test_alarms_and_balancers_see_the_same(child, pages, monkeypatch):
     assert figures() == (0, 0, 503)
 
 
-def test_messages_and_times(whole):
+def test_message_counters_and_latency_histograms(whole):
     row = whole.tables.slots.counters(3)
     row.add(measures.RECEIVED_METHOD + measures.METHODS.index("BYE"), 4)
     row.add(measures.SENT_METHOD + measures.METHODS.index("INVITE"), 2)
@@ -600,8 +602,8 @@ def test_drops_by_listener(monkeypatch):
     }
 
 
-def test_what_is_switched_off_has_no_metrics(child):
-    child.tables.storage.write(orjson.dumps(STORAGE))  # of an earlier run
+def test_disabled_features_have_no_metrics(child):
+    child.tables.storage.write(orjson.dumps(STORAGE))  # left by an earlier run
     found = samples(child)
     assert "sipherd_usrloc_registered_users" in found
     optional = (
@@ -614,7 +616,7 @@ def test_what_is_switched_off_has_no_metrics(child):
 
 
 def exported(child: Child) -> set[str]:
-    """Every name that may be exported, those without a sample just now as well."""
+    """Return all metric names that may be exported, including those without a current sample."""
     text = NodeMetrics(child).text().decode()
     kinds = dict(re.findall(r"^# TYPE (\S+) (\S+)", text, re.MULTILINE))
     return set(kinds) | {f"{name}_bucket" for name in kinds if kinds[name] == "histogram"}
@@ -629,7 +631,7 @@ def test_the_dashboard_names_only_what_is_exported(whole):
     assert named <= exported(whole)
 
 
-def test_the_document_names_only_what_is_exported(whole):
+def test_manual_names_only_exported_metrics(whole):
     text = (ROOT / "docs" / "operate.md").read_text()
     named = set(
         re.findall(r"\bsipherd_\w+", text.partition("\n## Metrics\n")[2].partition("\n## ")[0])
@@ -642,7 +644,7 @@ ADDRESS = Endpoint(host="127.0.0.1", port=9100)
 
 
 def said_to(endpoint: MetricsEndpoint, request: bytes, source: str = "") -> bytes:
-    """The answer to somebody who sends this and waits."""
+    """Send `request` to `endpoint` and return the raw HTTP response."""
 
     async def talk() -> bytes:
         ours, theirs = socket.socketpair()
@@ -681,7 +683,7 @@ def said_to(endpoint: MetricsEndpoint, request: bytes, source: str = "") -> byte
         (b"GET /metrics HTTP/1.1\r\nX: " + b"x" * 20_000, 431),
     ],
 )
-def test_requests(child, line, host, status):
+def test_status_code_for_each_request(child, line, host, status):
     answer = said_to(MetricsEndpoint(child, ADDRESS, Forks(child)), line + b"\r\n" + host + b"\r\n")
     head, _, body = answer.partition(b"\r\n\r\n")
     assert head.startswith(b"HTTP/1.1 %d " % status)
@@ -691,7 +693,7 @@ def test_requests(child, line, host, status):
 @pytest.mark.parametrize(
     "line", [b"GET /health", b"GET http://sip.example.com/health", b"OPTIONS /", b"OPTIONS /health"]
 )
-def test_balancers_ask_in_several_ways(child, line):
+def test_health_endpoint_accepts_common_load_balancer_probes(child, line):
     answer = said_to(MetricsEndpoint(child, ADDRESS, Forks(child)), line + b" HTTP/1.0\r\n\r\n")
     assert answer.startswith(b"HTTP/1.1 503 ")
     assert answer.endswith(b"not serving: the server starts\n")
@@ -706,13 +708,13 @@ def test_balancers_ask_in_several_ways(child, line):
         (b"/health", "Node", b"503"),
     ],
 )
-def test_a_name_of_somebody_else_leads_to_no_metrics(child, monkeypatch, path, name, status):
+def test_foreign_host_header_gets_no_metrics(child, monkeypatch, path, name, status):
     monkeypatch.setattr(socket, "gethostname", lambda: name)
     request = b"GET %b HTTP/1.1\r\nHost: page.example\r\n\r\n" % path
     assert said_to(MetricsEndpoint(child, ADDRESS, Forks(child)), request).split()[1] == status
 
 
-def test_after_a_reload_a_new_domain_leads_to_the_metrics(child):
+def test_domain_added_by_reload_is_accepted_as_host(child):
     endpoint = MetricsEndpoint(child, ADDRESS, Forks(child))
     request, found = b"GET /metrics HTTP/1.1\r\nHost: sip.new.example\r\n\r\n", []
     for domains in (("example.com",), ("new.example",)):
@@ -721,7 +723,7 @@ def test_after_a_reload_a_new_domain_leads_to_the_metrics(child):
     assert found == [b"421", b"200"]
 
 
-def test_half_a_request_is_not_waited_for_without_an_end(child, monkeypatch):
+def test_incomplete_request_times_out(child, monkeypatch):
     monkeypatch.setattr("workers.control.http_endpoint.REQUEST_S", 0.0)
     monkeypatch.setattr(MetricsEndpoint, "answer_s", 3_600.0)
     for half in (b"GET /health", b"GET /health HTTP/1.1\r\nContent-Length: 2\r\n\r\n"):
@@ -729,7 +731,7 @@ def test_half_a_request_is_not_waited_for_without_an_end(child, monkeypatch):
             said_to(MetricsEndpoint(child, ADDRESS, Forks(child)), half)
 
 
-def test_an_answer_is_good_for_a_second(child):
+def test_metrics_response_is_cached_for_a_second(child):
     now = 10.0
     endpoint = MetricsEndpoint(child, ADDRESS, Forks(child), lambda: now)
     first = asyncio.run(endpoint.answer(b"/metrics"))
@@ -742,21 +744,21 @@ def test_an_answer_is_good_for_a_second(child):
     assert b"\nsipherd_core_rcv_requests_total 1.0\n" in later.body
 
 
-def test_the_second_begins_when_the_answer_is_ready(child):
+def test_cache_lifetime_starts_when_response_is_ready(child):
     times = [11.5, 11.0, 10.0]
     endpoint = MetricsEndpoint(child, ADDRESS, Forks(child), times.pop)
     first = asyncio.run(endpoint.answer(b"/metrics"))
     assert (asyncio.run(endpoint.answer(b"/metrics")).body is first.body, times) == (True, [])
 
 
-def test_a_fault_is_an_answer_and_a_log_line(whole, lines):
+def test_internal_error_returns_500_and_is_logged(whole, lines):
     whole.tables.storage.write(b"no JSON")
     endpoint = MetricsEndpoint(whole, ADDRESS, Forks(whole), lambda: 10.0)
     assert [asyncio.run(endpoint.answer(b"/metrics")).status for _ in range(2)] == [500, 500]
     assert any("metrics failed error=" in line for line in lines)
 
 
-def test_a_guesser_keeps_out_only_who_tries_a_password(child):
+def test_password_guessing_throttles_only_requests_with_credentials(child):
     endpoint = MetricsEndpoint(child, ADDRESS, Forks(child))
     endpoint._penalties[source_of("192.0.2.1")] = PENALTIES
     login, found = b"Authorization: Basic eDp5\r\n", []

@@ -1,4 +1,4 @@
-"""What happened to a phone, as the timekeeper keeps it and `sipherd ctl history` tells it."""
+"""Tests for the event history that the timekeeper stores and `sipherd ctl history` shows."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ def told(child, about: str) -> list[str]:
     return [each["event"] for each in Commands(child).call("history", [about])["events"]]
 
 
-def test_an_expired_phone_explains_why_it_was_not_reached(child, keeper):
+def test_history_explains_missed_call_by_expired_registration(child, keeper):
     commands, later = Commands(child), int(time.time()) + 90
     contact = {"contact": "sip:4930222@203.0.113.9:40001", "expires": 60}
     commands.call("ul_add", {"table_name": "location", "aor": BOB.decode(), **contact})
@@ -76,7 +76,7 @@ def test_an_expired_phone_explains_why_it_was_not_reached(child, keeper):
     assert second.endswith("no phone is registered, nor was one lately")
 
 
-def test_a_phone_is_gone_since_it_has_left_whatever_was_refused_later(child, keeper):
+def test_later_rejections_do_not_change_time_since_phone_left(child, keeper):
     missed = CALL._replace(code=404, refuser=rejection_sources.NO_PHONE)
     gone = Event(EventKind.EXPIRED, (NOW - 600) * 1_000, BOB)
     keeper.keep(gone)
@@ -90,8 +90,8 @@ def test_a_phone_is_gone_since_it_has_left_whatever_was_refused_later(child, kee
     assert (phone["state"], phone["since"]) == ("gone", clock(NOW - 600))
 
 
-def test_a_phone_that_comes_and_goes_is_gone_since_it_left_last(child, keeper):
-    """Its repetitions are counted where the first time stands."""
+def test_flapping_phone_is_gone_since_its_last_expiry(child, keeper):
+    """Repeated events are counted in the entry of their first occurrence."""
     came, went = EventKind.REGISTERED, EventKind.EXPIRED
     for ago, kind in ((1_200, went), (900, came), (600, went), (300, came), (120, went)):
         keeper.keep(Event(kind, (NOW - ago) * 1_000, BOB))
@@ -102,7 +102,7 @@ def test_a_phone_that_comes_and_goes_is_gone_since_it_left_last(child, keeper):
     assert told(child, "4930111")[0].endswith(f"registered since {clock(NOW - 120)}")
 
 
-def test_a_phone_that_is_away_is_listed_by_what_it_has_done_last(child, keeper):
+def test_unregistered_phone_is_listed_by_its_latest_event(child, keeper):
     for ago, kind in ((900, EventKind.REFUSED), (600, EventKind.EXPIRED), (300, EventKind.REFUSED)):
         event = Event(
             kind, (NOW - ago) * 1_000, b"Bob@example.com", refuser=rejection_sources.PASSWORD
@@ -116,7 +116,7 @@ def test_a_phone_that_is_away_is_listed_by_what_it_has_done_last(child, keeper):
     assert times == {time.strftime("%F %T", time.localtime(NOW - ago)) for ago in (600, 300)}
 
 
-def test_a_phone_is_there_while_its_connection_is_and_then_asleep(child):
+def test_push_phone_is_present_while_connected_then_asleep(child):
     flows = FlowTable.create(0, 5)
     flows.begin()
     phone = Binding(b"sip:bob@192.0.2.8")
@@ -130,7 +130,7 @@ def test_a_phone_is_there_while_its_connection_is_and_then_asleep(child):
     assert Commands(child).call("phone_list", [])["asleep"] == 1
 
 
-def test_a_number_that_is_known_as_it_is_written_means_no_other(child, keeper):
+def test_exact_number_match_excludes_similar_numbers(child, keeper):
     names = ("555100@a.example", "4930555100@a.example", "+4930555100@b.example", "4940555100@c")
     for number, name in enumerate(names):
         keeper.keep(CALL._replace(who=name.encode(), call_id=b"%d@x" % number))
@@ -146,7 +146,7 @@ def test_a_number_that_is_known_as_it_is_written_means_no_other(child, keeper):
     assert [found(each) for each in asked] == [(1, 0), (0, 2), (1, 0), (0, 0), (0, 3)]
 
 
-def test_who_has_unregistered_does_not_run_out_as_well():
+def test_unregistered_contact_does_not_also_expire():
     phones = [Binding(b"sip:%d@192.0.2.1" % number) for number in range(3)]
     for phone, expires in zip(phones, (NOW, NOW, NOW + 1), strict=True):
         phone.expires = expires
@@ -155,7 +155,7 @@ def test_who_has_unregistered_does_not_run_out_as_well():
     assert [[each.who for each in events] for events in found] == [[ALICE], [], []]
 
 
-def test_each_contact_runs_out_and_that_of_another_node_when_its_grace_is_over(child, keeper):
+def test_each_contact_expires_and_peer_contact_after_grace_period(child, keeper):
     phones = [Binding(b"sip:%d@192.0.2.%d" % (number, number)) for number in range(3)]
     for phone, origin in zip(phones, (7, 8, 7), strict=True):
         phone.expires, phone.origin = NOW, origin
@@ -167,7 +167,7 @@ def test_each_contact_runs_out_and_that_of_another_node_when_its_grace_is_over(c
     assert Sweeper(child, keeper).sweep(NOW) == len(told(child, "4930222")) == 3
 
 
-def test_each_refuser_has_a_sentence_of_its_own():
+def test_each_rejection_source_has_its_own_message():
     named = [each + b"x" * each.endswith(b" ") for each in rejection_sources.KINDS]
     events = [CALL._replace(code=403, refuser=each) for each in named]
     sentences = {refusal(each._replace(phrase=b"No")) for each in events}
@@ -178,7 +178,7 @@ def test_each_refuser_has_a_sentence_of_its_own():
     assert refusal(CALL._replace(code=487)) == "the caller gave up"
 
 
-def test_each_event_says_what_belongs_to_it():
+def test_each_event_message_includes_its_details():
     facts = {"source": b"203.0.113.8:5060", "phrase": b"Snom", "duration_ms": 3_660_000, "node": 3}
     event = Event(EventKind.REGISTERED, NOW * 1_000, ALICE, **facts)
     told = {kind: sentence(event._replace(kind=kind), ALICE) for kind in PLAIN}
@@ -195,13 +195,13 @@ def test_each_event_says_what_belongs_to_it():
     assert sentence(often, ALICE).endswith(f", 2 times since {clock(86_400)}")
 
 
-def test_an_event_of_a_later_version_is_told_by_its_number(child, keeper):
+def test_unknown_event_kind_is_shown_by_number(child, keeper):
     keeper.keep(CALL._replace(kind=99))
     (event,) = Commands(child).call("history", [ALICE.decode(), 9, True])["events"]
     assert (event["event"], event["kind"]) == ("event 99", "")
 
 
-def test_calls_are_told_from_the_side_of_who_is_asked_about():
+def test_calls_are_described_from_view_of_queried_party():
     event = CALL._replace(code=200, duration_ms=252_000, gateways=b"north south")
     alice, bob = ALICE.decode(), BOB.decode()
     talked = "talked for 4 min 12 s, by south"
@@ -211,7 +211,7 @@ def test_calls_are_told_from_the_side_of_who_is_asked_about():
     assert sentence(event._replace(who=b"@a", other=b"@b"), b"") == f"@a called @b, {talked}"
 
 
-def test_a_transferred_call_names_who_has_transferred_it(keeper, child):
+def test_transferred_call_names_transferor(keeper, child):
     record = DialogRecord(b"c1@x\0a", from_uri=b"sip:" + ALICE, to_uri=b"sip:" + BOB, end_code=486)
     record.created_ms, record.refuser, record.transferred_by = NOW * 1_000, b"phone", b"carl@x.org"
     record.phrase = b"Busy Here"
@@ -223,12 +223,12 @@ def test_a_transferred_call_names_who_has_transferred_it(keeper, child):
     assert sentence(moved, BOB).endswith(" called, by the command b2b_bridge, talked for 5 s")
 
 
-def test_who_has_transferred_a_call_is_told_how_it_went(keeper, child):
+def test_transferor_history_shows_transfer_result(keeper, child):
     keeper.keep(CALL._replace(code=486, refuser=b"phone", transferred_by=b"+4930333@example.com"))
     said = f"transferred {ALICE.decode()} to {BOB.decode()}: the phone called says 486"
     for about in ("4930333", "+4930333@example.com", "030 333"):
         assert told(child, about) == [said]
-    assert not told(child, "203.0.113.8")  # there is room for four names
+    assert not told(child, "203.0.113.8")  # an event is indexed under four names at most
 
 
 def test_an_ended_call_is_counted_once_however_long_it_stays(keeper, child, tmp_path):
@@ -236,19 +236,20 @@ def test_an_ended_call_is_counted_once_however_long_it_stays(keeper, child, tmp_
     profiles = Profiles(ProfileTable.create(None, 16, 64), (), ())
     table = DialogTable.create(str(tmp_path / "dialogs"), 64, seed=7)
     store = DialogStore(table, profiles, DialogRules(), HybridClock(), slots.counters(0))
-    for number, flags in enumerate((0, 0, 0, BYES_OPEN, WRITTEN)):  # it has yet to end, or is told
+    # BYES_OPEN: not finished yet; WRITTEN: already recorded
+    for number, flags in enumerate((0, 0, 0, BYES_OPEN, WRITTEN)):
         record = DialogRecord(b"c%d\0a" % number, from_uri=b"sip:" + ALICE, to_uri=b"sip:" + BOB)
         record.flags = flags
         record.created_ms, record.end_code = NOW * 1_000 + number, 486
         record.state = DialogState.DELETED
         assert table.commit(record.key, 0, encode(record), NOW, units_of(record.state))
-        for _ in range(4):  # as when the file of call records cannot be written
+        for _ in range(4):  # as when the CDR file cannot be written
             keeper.keep_call(store, record.key)
     (one,) = told(child, ALICE.decode())
     assert ", 3 times since " in one
 
 
-def test_other_nodes_hear_of_an_answered_call_and_so_many_others_are_known(
+def test_answered_call_is_sent_to_peers_and_dedup_set_is_limited(
     keeper, child, tmp_path, monkeypatch
 ):
     monkeypatch.setattr("workers.timekeeper.history.KEPT", 2)
@@ -273,8 +274,8 @@ def test_other_nodes_hear_of_an_answered_call_and_so_many_others_are_known(
     assert len(child.clusterer.take(9)) == 1
 
 
-def test_what_others_tell_waits_for_the_file_while_there_is_room(child, keeper, pauses, lines):
-    """What cannot be read keeps nothing waiting."""
+def test_queued_events_wait_for_history_file_while_space_remains(child, keeper, pauses, lines):
+    """An undecodable event does not block the queue."""
     events, later = child.tables.events, HistoryKeeper(child)
     events.push(0, b"", 0, b"of another version")
     for number in range(200):
@@ -289,7 +290,7 @@ def test_what_others_tell_waits_for_the_file_while_there_is_room(child, keeper, 
     assert (events.empty, len(lines)) == (True, 1)
 
 
-def test_repetitions_are_told_in_one_sentence(child, keeper):
+def test_repeated_events_are_merged_into_one_entry(child, keeper):
     wrong = Event(EventKind.REFUSED, NOW * 1_000, ALICE, source=b"203.0.113.8:1", code=401)
     for number in range(212):
         again = wrong._replace(
@@ -304,7 +305,7 @@ def test_repetitions_are_told_in_one_sentence(child, keeper):
     assert ", 2 times since " in told(child, "203.0.113.9")[0]
 
 
-def test_a_time_of_another_day_names_the_day():
+def test_time_on_another_day_includes_date():
     year, month, day = time.localtime()[:3]
     before = int(time.mktime((year - 4, month, day, 12, 0, 0, 0, 0, -1)))
     assert clock(before).startswith(f"{year - 4}-")
@@ -312,7 +313,7 @@ def test_a_time_of_another_day_names_the_day():
     assert len(clock(int(time.time()))) == len("12:00")
 
 
-def test_its_file_is_as_large_as_configured_or_as_the_phones_need(child):
+def test_history_file_size_is_configured_or_automatic(child):
     path = child.config.node.runtime_dir / HISTORY
     for wanted, size in ((0, SMALLEST), (3 << 20, 3 << 20)):
         control = child.config.control.model_copy(update={"history_bytes": wanted})
@@ -323,7 +324,7 @@ def test_its_file_is_as_large_as_configured_or_as_the_phones_need(child):
         keeper.close()
 
 
-def test_it_goes_back_as_many_hours_as_are_configured(child):
+def test_events_expire_after_history_hours(child):
     control = child.config.control.model_copy(update={"history_hours": 2})
     child.config = child.config.model_copy(update={"control": control})
     keeper, ends_ms = HistoryKeeper(child), (NOW + 2 * 3_600) * 1_000
@@ -335,7 +336,7 @@ def test_it_goes_back_as_many_hours_as_are_configured(child):
     assert not told(child, "c1@x")
 
 
-def test_a_file_changes_its_size_and_keeps_what_it_has(child, keeper, lines):
+def test_resized_history_file_keeps_events(child, keeper, lines):
     keeper.keep(CALL)
     path = child.config.node.runtime_dir / HISTORY
     keeper.close()
@@ -353,7 +354,7 @@ def test_a_file_changes_its_size_and_keeps_what_it_has(child, keeper, lines):
     assert ("error" in lines[-1].lower(), "kept_as=" in lines[-1]) == (True, True)
 
 
-def test_without_hours_there_is_none(child):
+def test_zero_history_hours_disables_history(child):
     control = child.config.control.model_copy(update={"history_hours": 0})
     child.config = child.config.model_copy(update={"control": control})
     path = child.config.node.runtime_dir / HISTORY
@@ -370,7 +371,7 @@ def test_without_hours_there_is_none(child):
 
 
 @pytest.mark.parametrize("host", [b"203.0.113.8", b"2001:db8::8"])
-def test_the_short_way_of_answered_calls_keeps_the_same(host):
+def test_fast_path_for_answered_calls_stores_same_event(host):
     record = DialogRecord(b"C1@x\0tag", created_ms=NOW * 1_000, owner=7)
     record.answered_ms, record.ended_ms = NOW * 1_000 + 5_000, NOW * 1_000 + 65_000
     record.from_uri = b"sip:4930111@example.com;user=phone"
@@ -378,7 +379,8 @@ def test_the_short_way_of_answered_calls_keeps_the_same(host):
     record.source, record.state = (b"[%b]:5060" if b":" in host else b"%b:5060") % host, 5
     short, general = (EventRing.create(None, SMALLEST) for _ in range(2))
     assert keep_answered(short, record.key, encode(record), 7)
-    assert keep_answered(short, record.key, encode(record), 7)  # by one that died before it went
+    # repeated after a crash before the dialog was removed
+    assert keep_answered(short, record.key, encode(record), 7)
     History(general).add(event_of(record)._replace(node=7))
     for about in (b"4930111", BOB, host, b"C1@x", b"c1"):
         assert History(short).find(about, 9) == History(general).find(about, 9) != []
@@ -386,10 +388,10 @@ def test_the_short_way_of_answered_calls_keeps_the_same(host):
     assert not keep_answered(short, record.key, encode(record), 7)
 
 
-def test_invented_names_displace_nobody(child, keeper):
-    keeper.tick(1e6, NOW * 1_000)  # quiet days make their room no larger
+def test_flood_of_invented_names_evicts_no_real_events(child, keeper):
+    keeper.tick(1e6, NOW * 1_000)  # idle days do not increase the budget for rejections
     wrong = Event(EventKind.REFUSED, CALL.at_ms, b"dave@x", code=401)
-    for number in range(2_000):  # what is no refusal, or the same again, takes nothing of it
+    for number in range(2_000):  # successful calls and repeats use none of the budget
         keeper.keep(CALL._replace(code=200, who=b"carol@x", call_id=b"c%d" % number))
         keeper.keep(wrong._replace(at_ms=wrong.at_ms + number))
     keeper.keep(CALL._replace(code=200))
@@ -401,7 +403,7 @@ def test_invented_names_displace_nobody(child, keeper):
     assert len(told(child, "4930111")) == 3
     assert told(child, "7") != []
     assert told(child, "19999") == []
-    keeper.tick(1e6 + 600, NOW * 1_000)  # there is room again for those of ten minutes
+    keeper.tick(1e6 + 600, NOW * 1_000)  # ten minutes' worth of budget is available again
     late = [CALL._replace(who=b"late%d@x" % number, code=403) for number in range(30)]
     for event in late:
         keeper.keep(event)

@@ -1,4 +1,4 @@
-"""Who may give commands over HTTP, and which pages may read or press anything."""
+"""Tests for control commands over HTTP: authentication and cross-origin protection."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def login(words: str) -> str:
 def asked(
     child: Any, first: str, headers: dict[str, str], body: bytes = b"", **settings: Any
 ) -> tuple[int, bytes]:
-    """The status of an answer and its body; `child` runs no command, but says what it was told."""
+    """Send a request and return the response status and body; commands are only echoed."""
 
     async def run(line: bytes) -> bytes:
         return b"ran " + line
@@ -60,7 +60,7 @@ def asked(
     ],
 )
 @pytest.mark.parametrize("first", ["POST /mi", "GET /"])
-def test_only_who_knows_the_password_is_heard(child, monkeypatch, lines, first, said, status):
+def test_commands_require_correct_password(child, monkeypatch, lines, first, said, status):
     monkeypatch.setattr(http_endpoint, "PENALTY_S", 0.0)
     headers = {"Host": LOCAL} | ({"Authorization": said} if said else {})
     found, body = asked(child, first, headers, b"{}", username="noc", password="nighté")
@@ -80,7 +80,7 @@ def test_only_who_knows_the_password_is_heard(child, monkeypatch, lines, first, 
         ("POST /mi", {"Origin": "https://page.example"}, 403),
         ("POST /mi", {"Transfer-Encoding": "gzip"}, 501),
         ("GET /", {"Host": "bücher.example"}, 421),
-        ("POST /", {"Host": LOCAL, "Origin": f"https://{LOCAL}"}, 409),  # behind a web server
+        ("POST /", {"Host": LOCAL, "Origin": f"https://{LOCAL}"}, 409),  # behind a reverse proxy
         ("GET /mi", {}, 405),
         ("POST /mine", {}, 404),
         ("GET /?q=alice", {"Host": LOCAL}, 200),
@@ -98,7 +98,7 @@ def test_only_who_knows_the_password_is_heard(child, monkeypatch, lines, first, 
         ("DELETE /", {"Host": LOCAL, "Origin": f"http://{LOCAL}"}, 405),
     ],
 )
-def test_no_foreign_page_reads_or_presses_anything(child, monkeypatch, first, headers, status):
+def test_cross_origin_requests_are_rejected(child, monkeypatch, first, headers, status):
     monkeypatch.setattr(socket, "gethostname", lambda: "Node.Example.net")
     assert asked(child, first, headers, b"end=1.2.3", changes=True)[0] == status
     if first == "POST /" and status == 409:
@@ -114,7 +114,7 @@ def test_no_foreign_page_reads_or_presses_anything(child, monkeypatch, first, he
         (f"GET / HTTP/1.1\r\nAuthorization: {login('noc:ni:ght')}", "WWW-Authenticate: Basic "),
     ],
 )
-def test_a_refusal_says_what_would_do(child, lines, monkeypatch, request_, told):
+def test_rejection_has_header_that_says_what_is_accepted(child, lines, monkeypatch, request_, told):
     monkeypatch.setattr(http_endpoint, "PENALTY_S", 0.0)
     child.config = with_one(child.config, "control", "password", "night")
     endpoint = HttpCommands(child, ADDRESS, None, None, None)
@@ -122,7 +122,7 @@ def test_a_refusal_says_what_would_do(child, lines, monkeypatch, request_, told)
     assert all('source=192.0.2.1 user=noc reason="wrong password"' in line for line in lines)
 
 
-def test_a_browser_shows_the_page_alone_and_keeps_nothing_of_it(child):
+def test_status_page_has_security_and_no_store_headers(child):
     endpoint = HttpCommands(child, ADDRESS, Forks(child).ask, Commands(child), Forks(child))
     page = said_to(endpoint, b"GET / HTTP/1.1\r\nHost: 127.0.0.1\r\n\r\n")  # type: ignore[arg-type]
     head = page.partition(b"\r\n\r\n")[0].decode()
@@ -141,7 +141,7 @@ def test_a_browser_shows_the_page_alone_and_keeps_nothing_of_it(child):
     ]
 
 
-def test_the_log_says_once_where_commands_are_served_and_why_not(child, lines, monkeypatch):
+def test_listen_address_and_listen_failure_are_logged_once(child, lines, monkeypatch):
     for pause in ("AGAIN_S", "PAUSE_S"):
         monkeypatch.setattr(http_endpoint, pause, 0.0)
 
@@ -165,19 +165,19 @@ def test_the_log_says_once_where_commands_are_served_and_why_not(child, lines, m
         monkeypatch.setattr(http_endpoint, "AGAIN_S", 600.0)
         await asyncio.sleep(0)
         loop, listener = asyncio.get_running_loop(), endpoint.connections._listener
-        for _ in range(2):  # as where the system refuses to accept
+        for _ in range(2):  # as when accept() fails
             assert loop.remove_reader(listener)
             for _ in range(3):
                 await asyncio.sleep(0)
         task.cancel()
         await endpoint.connections.finish(0.0)
-        socket.create_server((address.host, address.port)).close()  # for whoever comes next
+        socket.create_server((address.host, address.port)).close()  # the port must be free again
 
     asyncio.run(play())
     assert lines == []
 
 
-def test_a_body_is_asked_for_and_may_come_in_pieces(child):
+def test_body_is_requested_with_100_continue_and_may_be_fragmented(child):
     async def run(line: bytes) -> bytes:
         return b"ran " + line
 
@@ -203,7 +203,7 @@ def test_a_body_is_asked_for_and_may_come_in_pieces(child):
     assert re.fullmatch(rb"(?s)HTTP/1.1 200 OK\r\nContent-Type: application/json.*ran {}", answer)
 
 
-def test_a_button_leads_back_and_a_page_that_fails_says_so(child, monkeypatch):
+def test_form_post_redirects_back_and_page_failure_is_reported(child, monkeypatch):
     endpoint = HttpCommands(child, ADDRESS, None, Commands(child), Forks(child))
     pressed = asyncio.run(endpoint.answer(b"/", b"q=%C3%A4+b"))
     assert (pressed.status, pressed.headers) == (303, (("Location", "/?q=%C3%A4+b"),))
@@ -225,7 +225,7 @@ def test_a_button_leads_back_and_a_page_that_fails_says_so(child, monkeypatch):
     assert asked(child, "GET /", {}) == (500, b"There is no page now: it took too long.\n")
 
 
-def test_a_guesser_waits_and_counts_even_if_he_loses_his_place(child, monkeypatch):
+def test_failed_login_is_delayed_and_counted_even_if_evicted(child, monkeypatch):
     monkeypatch.setattr(http_endpoint, "PENALTY_S", 600.0)
     monkeypatch.setattr(http_endpoint, "PENALTIES", 2)
     monkeypatch.setattr(HttpCommands, "most", 2)
@@ -264,22 +264,24 @@ CHUNKED = b"POST /mi HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\n%b0\r\n\r\n"
         (CHUNKED % (b"5\r\n12345\r\n" * 2), b"413"),
         (CHUNKED % (b"1\r\nx\r\n" * 3), b"202"),
         (CHUNKED % (b"1\r\nx\r\n" * 4), b"413"),
-        (b"\x16\x03\x01", b"400"),  # TLS, which has no lines
+        (b"\x16\x03\x01", b"400"),  # a TLS handshake, which has no line ends
     ],
 )
-def test_a_body_has_its_bounds_and_a_notification_no_answer(child, monkeypatch, request_, status):
+def test_body_size_is_limited_and_notification_gets_no_content(
+    child, monkeypatch, request_, status
+):
     monkeypatch.setattr(http_endpoint, "BODY_BYTES", 8)
     monkeypatch.setattr(http_endpoint, "PIECES", 3)
     endpoint = HttpCommands(child, ADDRESS, lambda _: asyncio.sleep(0, b""), None, None)
     assert said_to(endpoint, request_).split()[1] == status
 
 
-def test_the_end_of_a_head_that_is_too_long_is_not_waited_for(child):
+def test_oversized_header_is_rejected_immediately(child):
     endpoint = HttpCommands(child, ADDRESS, None, None, None)
     assert said_to(endpoint, b"GET /" + b"x" * http_endpoint.HEADER_BYTES).split()[1] == b"431"
 
 
-def test_who_goes_before_he_has_asked_gets_no_answer(child):
+def test_client_that_disconnects_before_request_gets_no_response(child):
     async def talk() -> None:
         ours, theirs = socket.socketpair()
         theirs.close()
@@ -289,7 +291,7 @@ def test_who_goes_before_he_has_asked_gets_no_answer(child):
     asyncio.run(talk())
 
 
-def test_who_reads_no_answer_is_not_waited_for(child):
+def test_client_that_does_not_read_response_times_out(child):
     endpoint = HttpCommands(child, ADDRESS, lambda _: asyncio.sleep(0, bytes(1 << 22)), None, None)
     endpoint.answer_s = 0.0
     with pytest.raises(TimeoutError):

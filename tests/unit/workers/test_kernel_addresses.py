@@ -1,4 +1,4 @@
-"""What netlink says comes to a table of addresses; whatever is wrong with it comes to nothing."""
+"""Tests for the table of local addresses built from netlink messages, valid or malformed."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ def address(
 
 
 def completed(*messages: bytes) -> AddressTable:
-    """A table after a dump with these in it."""
+    """Return an address table after a complete dump that contains `messages`."""
     table = AddressTable()
     assert not table.is_complete
     table.begin()
@@ -62,7 +62,7 @@ def completed(*messages: bytes) -> AddressTable:
 
 
 @pytest.mark.parametrize("ip", [VIP, VIP6])
-def test_an_address_comes_and_goes(ip):
+def test_address_is_added_and_removed(ip):
     table = completed(link(2))
     assert not table.has(ip)
     table.feed(address(ip))
@@ -93,7 +93,7 @@ def test_an_interface_that_leaves_a_bridge_keeps_its_addresses():
     assert table.has(VIP)
 
 
-def test_one_interface_is_enough():
+def test_address_remains_while_any_interface_has_it():
     table = completed(link(2), link(3), address(VIP), address(VIP, 3))
     table.feed(address(VIP, 3, module.RTM_DELADDR))
     assert table.has(VIP)
@@ -111,14 +111,14 @@ def test_an_address_that_was_given_with_two_networks_stays_until_both_are_gone()
 def test_the_local_address_of_a_point_to_point_link_is_ours():
     table = completed(link(2))
     peer = ipaddress.ip_address("192.0.2.99")
-    label = attribute(3, b"ppp0\0")  # neither attributes nor messages need end at a whole word
+    label = attribute(3, b"ppp0\0")  # attribute and message lengths need not be multiples of four
     odd = message(module.RTM_NEWLINK, b"odd")
     table.feed(odd + address(peer, attributes=label + attribute(module.IFA_LOCAL, VIP.packed)))
     assert table.has(VIP)
     assert not table.has(peer)
 
 
-def test_an_ipv6_address_counts_once_nobody_else_has_it():
+def test_ipv6_address_counts_after_duplicate_address_detection():
     table = completed(link(2))
     table.feed(address(VIP6, flags=0x40))
     assert not table.has(VIP6)
@@ -129,7 +129,7 @@ def test_an_ipv6_address_counts_once_nobody_else_has_it():
     assert table.has(VIP6)
 
 
-def test_a_dump_that_was_disturbed_is_asked_for_again():
+def test_interrupted_dump_is_requested_again():
     table = completed(link(2), address(VIP))
     table.begin()
     table.feed(link(2))
@@ -156,14 +156,14 @@ def test_the_end_of_an_older_dump_is_not_the_end_of_this_one():
     assert not table.is_complete
 
 
-def test_a_message_or_an_attribute_may_be_nothing_but_its_head():
+def test_message_or_attribute_may_have_empty_payload():
     table = completed(link(2), address(VIP, attributes=attribute(3, b"")))
     assert [*module.attributes(attribute(3, b"") * 2)] == [(3, b""), (3, b"")]
     table.begin()
     assert table.feed(message(module.NLMSG_DONE, b"", 2))
 
 
-def test_whatever_is_not_netlink_changes_nothing():
+def test_malformed_messages_change_nothing():
     rng = random.Random(1)
     good = link(2) + address(VIP) + address(VIP6)
     for _ in range(5_000):
@@ -199,7 +199,7 @@ def on_loopback() -> Iterator[None]:
     subprocess.run(["ip", "address", "del", f"{LO_VIP}/32", "dev", "lo"], check=False)
 
 
-def test_the_kernel_tells(watch, on_loopback):
+def test_watch_follows_real_kernel_addresses(watch, on_loopback):
     watch.read()
     assert watch.table.is_complete
     assert watch.table.has(ipaddress.ip_address("127.0.0.1"))
@@ -212,7 +212,7 @@ def test_the_kernel_tells(watch, on_loopback):
     assert watch.table.has(LO_VIP)
 
 
-def test_what_did_not_fit_into_the_socket_is_asked_for(watch, on_loopback, monkeypatch):
+def test_socket_overflow_triggers_new_dump(watch, on_loopback, monkeypatch):
     watch.read()
     watch._socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 1)
     ip("address", "del", f"{LO_VIP}/32", "dev", "lo")
@@ -229,7 +229,7 @@ def test_what_did_not_fit_into_the_socket_is_asked_for(watch, on_loopback, monke
     assert watch.table.has(LO_VIP)
 
 
-def test_a_kernel_that_refused_is_asked_again(watch):
+def test_failed_dump_is_retried(watch):
     watch.read_all()
     watch.table.begin()
     watch.table.feed(message(module.NLMSG_ERROR, bytes(4), 2))
@@ -237,7 +237,7 @@ def test_a_kernel_that_refused_is_asked_again(watch):
     assert watch.table.has(ipaddress.ip_address("127.0.0.1"))
 
 
-def test_other_processes_are_not_believed(watch):
+def test_messages_from_other_processes_are_ignored(watch):
     watch.read()
     port = watch._socket.getsockname()[0]
     with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, module.NETLINK_ROUTE) as other:

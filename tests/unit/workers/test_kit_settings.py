@@ -1,4 +1,4 @@
-"""A kit that reads a configuration behaves as a server that serves by it."""
+"""Tests that a `PolicyKit` built from a configuration file behaves like the real server."""
 
 from __future__ import annotations
 
@@ -73,19 +73,20 @@ def kit(tmp_path):
 
 
 @pytest.mark.parametrize("settings", sorted(EXAMPLES.glob("*.toml")), ids=lambda path: path.stem)
-def test_every_example_runs_in_it(settings):
+def test_every_example_config_runs_in_kit(settings):
     kit = PolicyKit(settings=settings)
     assert kit.request("OPTIONS", "sip:example.com")
     assert kit.count("sipherd:policy_errors") == 0
 
 
-def test_addresses_domains_and_times_hold(kit):
+def test_configured_addresses_domains_and_timeouts_apply(kit):
     office = kit()
     phone = {"to": "sip:bob@office.example", "source": "192.0.2.2:5060"}
     contact = {"Contact": "<sip:bob@192.0.2.2>;expires=3600"}
     (registered,) = office.request("REGISTER", "sip:office.example", headers=contact, **phone)
     assert registered.header("Contact") == "<sip:bob@192.0.2.2>;expires=600"
-    office.register("sip:carol@10.0.0.5", "sip:carol@192.0.2.3")  # our address is a domain, too
+    # the listen address counts as a domain too
+    office.register("sip:carol@10.0.0.5", "sip:carol@192.0.2.3")
     _, invite = office.request("INVITE", "sip:bob@office.example")
     assert invite.header("Via").startswith("SIP/2.0/UDP 203.0.113.5:5060;")
     office.answer(invite, 180)
@@ -95,7 +96,7 @@ def test_addresses_domains_and_times_hold(kit):
 
 @pytest.mark.parametrize("algorithm", ["MD5", "MD5-sess", "SHA-256", "SHA-512-256-sess"])
 @pytest.mark.parametrize("qop", ["auth,auth-int", "auth-int"])
-def test_passwords_are_asked_for_as_the_file_says(kit, algorithm, qop):
+def test_digest_challenge_follows_auth_settings(kit, algorithm, qop):
     policy = (
         "async def on_request(request):\n    if await request.authorize(): request.reply(202)\n"
     )
@@ -104,7 +105,7 @@ def test_passwords_are_asked_for_as_the_file_says(kit, algorithm, qop):
     caller = "sip:alice@office.example"
     (challenge,) = office.request("MESSAGE", "sip:office.example", caller=caller)
     assert 'realm="ours", ' in challenge.header("Proxy-Authenticate")
-    office.advance(20)  # a nonce is good for longer
+    office.advance(20)  # the nonce is still valid
     asked = ("MESSAGE", "sip:office.example")
     said = credentials(challenge.message, *asked, "alice", "secret", 10).split(": ", 1)
     assert f"qop={qop.split(',')[0]}, nc=0000000a, " in said[1]
@@ -114,7 +115,7 @@ def test_passwords_are_asked_for_as_the_file_says(kit, algorithm, qop):
     assert answer.line.startswith("202")
 
 
-def test_a_call_by_tcp_to_a_gateway_by_tcp(kit):
+def test_tcp_call_is_relayed_to_tcp_gateway(kit):
     policy = (
         "async def on_request(request):\n"
         "    request.log(request.transport)\n    await request.relay_to('carriers')\n"
@@ -134,14 +135,14 @@ def test_a_call_by_tcp_to_a_gateway_by_tcp(kit):
     assert browser[0].listener == invite.listener + 1
 
 
-def test_sets_of_a_database_are_said_beside_the_file(kit):
+def test_database_gateway_sets_are_supplied_as_argument(kit):
     policy = "async def on_request(request):\n    await request.relay_to('lb:1')\n"
     more = '[storage]\nurls = ["sqlite:///x.db"]\n[gateways.lb]\ntable = "load_balancer"\n'
     office = kit(more, policy, gateways={"lb:1": {"members": {"a": {"uri": "sip:192.0.2.50"}}}})
     assert str(office.request("INVITE", "sip:1@office.example")[-1]).startswith("192.0.2.50:5060")
 
 
-def test_pipes_and_profiles_have_the_names_and_limits_of_the_file(kit):
+def test_pipes_and_profiles_use_configured_names_and_limits(kit):
     policy = (
         "async def on_request(request):\n"
         "    if not request.pipe('new'): request.reply(503)\n"
@@ -166,7 +167,7 @@ def test_pipes_and_profiles_have_the_names_and_limits_of_the_file(kit):
         ('table = "rtpengine"\n[storage]\nurls = ["sqlite:///x.db"]', b"IP4 192.0.2.200"),
     ],
 )
-def test_the_media_of_a_call_passes_an_engine(kit, media, named):
+def test_call_media_is_anchored_at_media_relay(kit, media, named):
     more = f"[dialog]\nenabled = true\n[media]\nmusic = '/wait.wav'\n{media}\n"
     office = kit(more)
     assert office.world.worker.features[Anchoring].music == "/wait.wav"
@@ -175,7 +176,7 @@ def test_the_media_of_a_call_passes_an_engine(kit, media, named):
     assert description_of(invite.message).count(b"c=IN %b\r\n" % named) == 2
 
 
-def test_gateways_have_as_many_calls_and_routes_the_order_that_the_test_says(kit):
+def test_kit_controls_gateway_load_and_route_order(kit):
     members = {
         name: {"uri": f"sip:192.0.2.{at}", "calls": 2} for at, name in ((50, "a"), (51, "b"))
     }
@@ -184,12 +185,12 @@ def test_gateways_have_as_many_calls_and_routes_the_order_that_the_test_says(kit
     found = []
     for calls in (0, 2, 0):
         office.gateway("b", calls=calls)
-        office.advance(calls * 3_600)  # they do not end
+        office.advance(calls * 3_600)  # the simulated calls do not expire
         found.append(office.request("INVITE", "sip:1@office.example")[-1].to.host)
     assert found == [b"192.0.2.51", b"192.0.2.50", b"192.0.2.51"]
 
 
-def test_one_address_is_a_group_of_its_own(kit):
+def test_address_without_mask_matches_only_itself(kit):
     office, hosts = kit(), ("192.0.2.9", "2001:db8::9", "192.0.2.8", "2001:db8::8")
     for host in hosts[:2]:
         office.add_address(2, host)
@@ -197,7 +198,7 @@ def test_one_address_is_a_group_of_its_own(kit):
     assert [group_of(host, 5060) == 2 for host in hosts] == [True, True, False, False]
 
 
-def test_a_phone_that_sleeps_gets_a_push(kit):
+def test_call_to_push_binding_sends_push_notification(kit):
     more = '[push]\nurl = "http://127.0.0.1:9/push"\nservices = ["apns"]\n'
     office = kit(more)
     token = ";pn-provider=apns;pn-param=TEAM.example;pn-prid=00fc"
@@ -209,7 +210,7 @@ def test_a_phone_that_sleeps_gets_a_push(kit):
     assert office.count("sipherd:pushes_refused") == 0
 
 
-def test_tables_bans_and_the_database_have_the_limits_of_a_server(kit):
+def test_tables_bans_and_sql_have_real_server_limits(kit):
     policy = (
         "async def on_request(request):\n"
         "    rows = await request.sql_query(ROWS, n=int(request.uri.user))\n"
@@ -227,7 +228,7 @@ def test_tables_bans_and_the_database_have_the_limits_of_a_server(kit):
         assert office.banned == ({"192.0.2.9": 7.5} if bans else {})
 
 
-def test_a_test_says_where_phones_are_and_hears_of_its_mistakes(kit):
+def test_kit_registers_contacts_and_reports_misuse(kit):
     office = kit(gateways={"a": {"members": {"north": {"uri": "sip:192.0.2.50"}}}})
     office.register("sip:bob@office.example", "sip:bob@192.0.2.2", q="0.1")
     office.register("sip:bob@office.example", "sip:bob@10.0.0.3", path="<sip:192.0.2.60;lr>")
@@ -247,7 +248,7 @@ def test_a_test_says_where_phones_are_and_hears_of_its_mistakes(kit):
 
 
 def saying(words: str, before: str = "pass") -> str:
-    """A policy that answers with what an expression gives."""
+    """Return a policy whose reason phrase is the value of the expression `words`."""
     return f"async def on_request(request):\n    {before}\n    request.reply(299, str({words}))\n"
 
 
@@ -261,13 +262,13 @@ def test_a_realm_may_have_a_comma(kit):
     assert said(office, caller="sip:alice@office.example", password="x") == "in"
 
 
-def test_domains_that_the_test_names_stand_before_those_of_the_file(kit):
+def test_domains_argument_overrides_config_file(kit):
     office = kit(domains=["first.example", "Other.Example"])
     office.register("sip:bob@other.example", "sip:bob@192.0.2.2")
     assert office.request("MESSAGE", "sip:bob@other.example")[-1].to.host == b"192.0.2.2"
 
 
-def test_a_header_that_a_request_has_once_is_the_one_that_the_test_gives(kit):
+def test_given_header_replaces_default_single_value_header(kit):
     office = kit()
     office.register("sip:bob@office.example", "sip:bob@192.0.2.2")
     assert said(office, headers={"max-forwards": "0"}) == "Too Many Hops"
@@ -277,7 +278,7 @@ def test_a_header_that_a_request_has_once_is_the_one_that_the_test_gives(kit):
     assert sent.header("Contact") is None
 
 
-def test_a_policy_counts_from_zero_what_is_declared_or_anything_without_settings(kit, tmp_path):
+def test_policy_counters_must_be_declared_only_with_config_file(kit, tmp_path):
     policy = saying("'counted'", "request.count('abroad', 2)")
     declared = kit('[metrics]\ncounters = ["abroad"]\n', policy)
     for office in (declared, PolicyKit(tmp_path / "routing.py", domains=["office.example"])):
@@ -286,7 +287,7 @@ def test_a_policy_counts_from_zero_what_is_declared_or_anything_without_settings
     assert said(kit("", policy)) != "counted"
 
 
-def test_gateways_are_as_many_and_as_large_as_those_of_a_server(kit):
+def test_kit_supports_many_large_gateways(kit):
     members = {f"g{at}": {"uri": f"sip:192.0.2.50:{at}", "calls": 5_000} for at in range(1, 301)}
     office = kit("", TO_ROUTES, gateways={"out": {"members": members}}, routes={"": ["g300", "g1"]})
     for calls, port in ((4_999, 300), (5_000, 1)):
@@ -294,7 +295,7 @@ def test_gateways_are_as_many_and_as_large_as_those_of_a_server(kit):
         assert office.request("INVITE", "sip:1@office.example")[-1].to.port == port
 
 
-def test_the_kit_plays_both_sides_of_a_call_by_the_book(kit):
+def test_kit_acts_as_compliant_caller_and_callee(kit):
     policy = "async def on_request(request):\n    request.log(request.method)\n"
     policy += "    request.record_route()\n    request.relay(request.lookup() or None)\n"
     office = kit("", policy, listeners=["10.0.0.5:5060", "10.0.1.5:5060"])
@@ -321,7 +322,7 @@ def test_the_kit_plays_both_sides_of_a_call_by_the_book(kit):
     assert not [each for each in office.advance(2) if each.line.startswith("488")], "acknowledged"
 
 
-def test_callers_acknowledge_every_failure_and_hang_up_where_they_called(kit):
+def test_kit_caller_acks_failures_and_hangs_up_on_same_listener(kit):
     office = kit(listeners=["10.0.0.5:5060", "10.0.1.5:5060"])
     office.register("sip:bob@office.example", "sip:bob@10.0.0.2")
     invites = [office.request("INVITE", "sip:bob@office.example", listener=1)[-1] for _ in range(3)]
@@ -331,7 +332,7 @@ def test_callers_acknowledge_every_failure_and_hang_up_where_they_called(kit):
     assert sum(each.to.host == b"192.0.2.1" for each in sent) == 2, "no answer is repeated"
 
 
-def test_what_the_test_says_stands_before_the_file(kit, tmp_path):
+def test_kit_arguments_override_config_file(kit, tmp_path):
     more = '[gateways.out.members]\na = { uri = "sip:192.0.2.50" }\n'
     members = {"b": {"uri": "sip:192.0.2.51"}, "off": {"uri": "sip:192.0.2.52", "enabled": False}}
     last = {"members": {"c": {"uri": "sip:192.0.2.53", "our_name": "we.example"}}}
@@ -349,7 +350,7 @@ def test_what_the_test_says_stands_before_the_file(kit, tmp_path):
 @pytest.mark.parametrize(
     ("seconds", "host", "is_good"), [(8, 1, True), (99, 1, False), (0, 2, False)]
 )
-def test_a_nonce_is_good_as_long_and_where_the_file_says(kit, seconds, host, is_good):
+def test_nonce_lifetime_and_source_binding_follow_settings(kit, seconds, host, is_good):
     policy = saying("'in'", "if not await request.authorize(): return")
     office = kit("[auth]\nenabled = true\nnonce_lifetime = 10\nbind_source = true\n", policy)
     office.users.passwords["alice"] = "x"
@@ -362,7 +363,7 @@ def test_a_nonce_is_good_as_long_and_where_the_file_says(kit, seconds, host, is_
         assert (found == "in") == is_good
 
 
-def test_a_password_is_given_where_it_was_asked_for_and_only_then(kit):
+def test_kit_sends_credentials_only_when_challenged_on_same_listener(kit):
     policy = saying("'in'", "if not await request.authorize(): return")
     two = {"listeners": ["10.0.0.5:5060", "10.0.1.5:5060"], "users": {}}
     asked = {"caller": "sip:alice@office.example", "password": "x", "listener": 1}
@@ -372,7 +373,7 @@ def test_a_password_is_given_where_it_was_asked_for_and_only_then(kit):
     assert said(office, **asked) == "No"
 
 
-def test_a_policy_finds_the_world_that_the_test_has_made(kit):
+def test_policy_sees_addresses_bans_and_database_of_kit(kit):
     seen = "(request.ban('192.0.2.9', 7), request.check_source_address(2).context_info, failure)"
     policy = saying(seen, "failure = (await request.sql_query('SELECT :a FROM t', a=1)).failure")
     office = kit("[flood]\nenabled = true\n", policy)
@@ -381,7 +382,7 @@ def test_a_policy_finds_the_world_that_the_test_has_made(kit):
     assert office.database.asked == [("SELECT :a FROM t", {"a": 1})]
 
 
-def test_work_by_the_clock_runs_as_on_the_node_that_has_its_tag(kit):
+def test_periodic_tasks_run_as_on_active_node(kit):
     work = "from proxy.routing.server import every\n"
     for name in "abcde":
         work += f"@every(5, tag='vip')\nasync def {name}(server):\n    server.log('{name}')\n"
@@ -390,7 +391,7 @@ def test_work_by_the_clock_runs_as_on_the_node_that_has_its_tag(kit):
     assert {line.split()[0] for line in office.log} == {*"abcde"}
 
 
-def test_a_follow_up_takes_the_recorded_route_backwards(kit):
+def test_in_dialog_request_uses_reversed_record_route(kit):
     policy = "async def on_request(request):\n    request.record_route()\n"
     office = kit("", policy + "    request.relay(request.lookup() or None)\n")
     office.register("sip:bob@office.example", "sip:bob@10.0.0.2")
@@ -401,7 +402,7 @@ def test_a_follow_up_takes_the_recorded_route_backwards(kit):
     assert bye.to.host == b"10.0.0.9"
 
 
-def test_a_table_goes_by_the_clock_of_the_test(kit, tmp_path):
+def test_policy_table_expires_by_kit_clock(kit, tmp_path):
     keep = "if request.uri.user != b'old': request.table('t').set(request.uri.user, 1, 0.7)"
     two = saying("(request.table('t').get('a'), request.table('u').get('a'))", keep)
     declared = kit("[tables.u]\n[tables.t]\n", two)
@@ -411,7 +412,7 @@ def test_a_table_goes_by_the_clock_of_the_test(kit, tmp_path):
         assert said(office, "old") == "(None, None)"
 
 
-def test_a_message_as_text_has_the_line_ends_of_the_wire():
+def test_as_datagram_converts_line_ends_to_crlf():
     for text in ("\n  A\n  B: 1\n\n  v=0\n", "A\r\nB: 1\r\n\r\nv=0\r\n"):
         assert as_datagram(text) == b"A\r\nB: 1\r\n\r\nv=0\r\n"
 
@@ -429,7 +430,7 @@ def test_each_callee_of_a_call_has_a_tag_of_its_own(kit):
 
 
 @pytest.mark.parametrize("broken", ["INVITE garbage", CALL.replace("CSeq: 1", "CSeq: x")])
-def test_a_broken_invite_spoils_no_other_call(kit, broken):
+def test_malformed_invite_does_not_affect_other_calls(kit, broken):
     office = kit()
     office.register("sip:bob@office.example", "sip:bob@192.0.2.2")
     office.request("INVITE", "sip:bob@office.example")
@@ -438,7 +439,7 @@ def test_a_broken_invite_spoils_no_other_call(kit, broken):
     assert office.request("INVITE", "sip:nobody@office.example")[-1].message.status >= 400
 
 
-def test_every_address_of_the_file_is_listened_at_and_named_as_it_says(tmp_path):
+def test_all_configured_listeners_exist_with_advertised_addresses(tmp_path):
     (settings := tmp_path / "sipherd.toml").write_text(
         '[listen]\nudp = ["10.0.0.5:5060", "10.0.1.5:5060=203.0.113.5:5070"]\n'
         'tcp = ["10.0.0.5:5060", "10.0.1.5:5060=203.0.113.5:5080"]\n'
@@ -449,7 +450,7 @@ def test_every_address_of_the_file_is_listened_at_and_named_as_it_says(tmp_path)
     assert [each.port for each in world.advertised] == [5060, 5070, 5060, 5080]
 
 
-def test_each_request_is_a_new_one_from_where_the_test_says(kit):
+def test_each_request_is_new_and_comes_from_given_source(kit):
     more = '[gateways.out.members]\na = { uri = "sip:10.0.1.2" }\n'
     office = kit(more, TO_ROUTES, listeners=["10.0.0.5:5060", "10.0.1.5:5060"], routes={"": ["a"]})
     asked = ("INVITE", "sip:1@office.example")
@@ -462,7 +463,7 @@ def test_each_request_is_a_new_one_from_where_the_test_says(kit):
     assert len(office.answer(first, 180)[0].message.named(b"Via")) == 2
 
 
-def test_a_name_has_all_its_addresses_and_a_plan_all_its_rules(kit):
+def test_kit_uses_all_dns_addresses_and_dialplan_rules(kit):
     policy = "async def on_request(request):\n    request.log(request.translate('0301')[0])\n"
     policy += "    request.join_profile('b', 'x')\n    request.relay(request.lookup())\n"
     names = {"far": ["192.0.2.8:5060", "192.0.2.9:5060"]}
@@ -479,5 +480,5 @@ def test_a_kit_leaves_no_files_behind(kit, tmp_path, monkeypatch):
     monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
     office = kit()
     assert [*tmp_path.glob("sipherd-policy-*")]
-    del office  # and who has it last tidies up
+    del office  # dropping the last reference cleans up
     assert not [*tmp_path.glob("sipherd-policy-*")]

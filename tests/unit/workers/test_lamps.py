@@ -1,4 +1,4 @@
-"""The notifier over real tables: whom it has told, when somebody has died or changed his mind."""
+"""Tests for the BLF and presence notifier on real tables, including crashes and reloads."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def config(config: Config) -> Config:
 
 
 class Office:
-    """Somebody who watches bob, and what workers are told to send him."""
+    """Notifier with a watcher of bob; collects the NOTIFYs that workers are told to send."""
 
     def __init__(self, child: Child) -> None:
         self.child, self.now, self.wall_ms = child, 100.0, time.time_ns() // 1_000_000
@@ -66,13 +66,14 @@ class Office:
         self.call.answered(response(200), b"s:2", b"192.0.2.2:5060")
 
     def told(self, seconds: float = 2.0) -> dict[int, list[bytes]]:
-        """The internal messages of some seconds, by their kinds."""
+        """Run the notifier for `seconds` and return the internal messages it sent, by kind."""
         for _ in range(int(10 * seconds)):
             self.now += 0.1
             self.wall_ms += 100
             self.wait_ms = self.lamps.turn(self.now, self.wall_ms)
         found: dict[int, list[bytes]] = {}
-        hears = owner_of(self.child, hash_call_id(b"watching"))  # what the watcher answers
+        # the worker that receives the watcher's responses
+        hears = owner_of(self.child, hash_call_id(b"watching"))
         for place in self.child.tables.places.at_work():
             for *_, data in self.child.tables.inbox(place).pop(100):
                 assert data[0] != InternalMessage.NOTIFY or place == hears
@@ -91,7 +92,7 @@ def office(child: Child) -> Office:
     return made
 
 
-def test_it_rests_until_somebody_watches(office):
+def test_notifier_is_idle_until_there_is_a_subscription(office):
     assert office.wait_ms == REST_MS
     office.child.readers.eventfds.extend([bell := os.eventfd(0, os.EFD_NONBLOCK)] * READERS)
     office.child.tables.changes.note(LOCATION, b"somebody"), office.child.readers.wake()
@@ -109,7 +110,7 @@ def test_it_rests_until_somebody_watches(office):
     assert office.shown() == []
 
 
-def test_who_registers_is_there(office):
+def test_registration_sets_presence_to_open(office):
     office.watch(b"presence")
     assert b"closed" in office.shown()[-1]
     phone = Binding(b"sip:bob@192.0.2.2", b"c", 1)
@@ -118,7 +119,7 @@ def test_who_registers_is_there(office):
 
 
 @pytest.mark.parametrize(("event", "word"), [(b"dialog", b"confirmed"), (b"presence", b"open")])
-def test_all_that_happens_in_one_turn_is_told(office, event, word):
+def test_all_changes_of_one_iteration_are_notified(office, event, word):
     users = b"carol@example.com", b"dave@example.com"
     office.watch(), office.shown()
     for user in users:
@@ -134,7 +135,7 @@ def test_all_that_happens_in_one_turn_is_told(office, event, word):
     assert [word in each for each in office.shown()] == [True, True]
 
 
-def test_what_a_dead_process_may_not_have_told_is_told_again(office):
+def test_notifications_are_resent_after_process_crash(office):
     office.watch(), office.ring(), office.shown()
     office.child.tables.slots.release(3)
     (lit,) = office.shown()
@@ -144,7 +145,7 @@ def test_what_a_dead_process_may_not_have_told_is_told_again(office):
     assert InternalMessage.NOTIFY not in office.told(61), "that has arrived long ago"
 
 
-def test_a_new_worker_hears_who_has_too_many_lamps(office, monkeypatch):
+def test_new_worker_learns_which_watchers_exceed_blf_limit(office, monkeypatch):
     monkeypatch.setattr("proxy.limits.bounds.WATCHED", 1)
     office.watch(), office.watch(whom=b"carol@example.com", who=b"105")
     names = office.told()[InternalMessage.GREEDY][-1]
@@ -154,14 +155,14 @@ def test_a_new_worker_hears_who_has_too_many_lamps(office, monkeypatch):
     assert office.told()[InternalMessage.GREEDY]
 
 
-def test_whoever_had_too_many_lamps_when_the_notifier_died_has_none_by_now(office):
+def test_notifier_restart_clears_list_of_watchers_over_limit(office):
     assert InternalMessage.GREEDY not in office.told()
     office.start()
     assert office.told().keys() == {InternalMessage.GREEDY}
 
 
 @pytest.mark.parametrize("how", ["its writer died", "it fell behind", "it is told"])
-def test_a_call_that_has_gone_lights_no_lamp(office, how):
+def test_removed_dialog_clears_blf_state(office, how):
     office.watch(), office.ring()
     assert b"confirmed" in office.shown()[-1]
     office.told(70)
@@ -177,7 +178,7 @@ def test_a_call_that_has_gone_lights_no_lamp(office, how):
     assert b"confirmed" not in office.shown()[-1]
 
 
-def test_a_notifier_that_begins_anew_looks_first_at_who_is_in_a_call(office):
+def test_restarted_notifier_loads_dialogs_before_notifying(office):
     office.watch(), office.told(70)
     office.ring()
     for number in range(2, 30):
@@ -186,13 +187,14 @@ def test_a_notifier_that_begins_anew_looks_first_at_who_is_in_a_call(office):
     assert b"confirmed" in office.shown()[-1]
 
 
-def test_it_gives_signs_of_life_while_it_reads_many_calls(office, pauses, monkeypatch):
+def test_notifier_sends_heartbeats_while_scanning_dialogs(office, pauses, monkeypatch):
     monkeypatch.setattr("workers.notifier.process.RECORDS", 1)
     for number in range(40):
         office.tracker.create(invite(number), b"s:1")
     office.watch(), office.told(0.1)
     assert len(pauses) > 20
-    for table, reads in ((SCRIPTS, 0), (DIALOGS, 1)):  # whose writer has died, twice
+    # two writer crashes are reported for each table
+    for table, reads in ((SCRIPTS, 0), (DIALOGS, 1)):
         pauses.clear()
         for _ in range(2):
             office.child.tables.changes.note_stripe(table, 0)
@@ -202,7 +204,7 @@ def test_it_gives_signs_of_life_while_it_reads_many_calls(office, pauses, monkey
         assert not pauses, "once is enough"
 
 
-def test_a_record_that_somebody_holds_is_seen_to_a_minute_later(office):
+def test_locked_subscription_is_retried_a_minute_later(office):
     office.watch(), office.shown()
     office.subscriptions.forget(BOB, name_of(b"watching", b"t"), office.wall_ms)
     table, counters = office.subscriptions.table, office.child.tables.slots
@@ -214,7 +216,7 @@ def test_a_record_that_somebody_holds_is_seen_to_a_minute_later(office):
     assert (table.count, office.wait_ms) == (0, REST_MS)
 
 
-def test_callers_are_shown_from_the_reload_on_that_wants_it(office):
+def test_reload_enables_caller_identity_in_blf(office):
     office.watch(), office.ring()
     (plain,) = office.shown()
     config = office.child.config
@@ -225,7 +227,7 @@ def test_callers_are_shown_from_the_reload_on_that_wants_it(office):
     assert b"alice" not in plain
 
 
-def test_a_domain_that_a_reload_brings_is_known(office):
+def test_domain_added_by_reload_is_recognized(office):
     office.watch(), office.shown()
     office.ring(b"bob@198.51.100.7")
     assert office.shown() == []
@@ -235,7 +237,7 @@ def test_a_domain_that_a_reload_brings_is_known(office):
     assert b"confirmed" in office.shown()[-1]
 
 
-def test_an_address_in_the_table_of_domains_is_the_first_of_them(child):
+def test_address_in_domain_table_maps_to_first_domain(child):
     child.tables.lists = lists = RowPage.create(None, LIST_COUNT, 9_000)
     office = Office(child)
     office.watch(), office.shown()
@@ -247,7 +249,7 @@ def test_an_address_in_the_table_of_domains_is_the_first_of_them(child):
 
 
 @pytest.mark.parametrize("dead", [False, True])
-def test_calls_are_asked_whether_they_are_up_by_who_may_have_missed_their_end(dead, office):
+def test_calls_are_probed_when_their_end_may_have_been_missed(dead, office):
     office.watch(), office.ring(), office.shown()
     office.child.beaten_at = float(dead)
     office.start()
@@ -257,7 +259,7 @@ def test_calls_are_asked_whether_they_are_up_by_who_may_have_missed_their_end(de
     assert (bytes((InternalMessage.ASK,)) + office.call.key in asked) != dead
 
 
-def test_who_does_not_act_tells_nobody_until_it_does(child):
+def test_backup_node_sends_no_notify_until_it_becomes_active(child):
     child.tables.cluster = page = ClusterPage.create(None, 7, ("vip",))
     office = Office(child)
     office.watch(), office.ring()
@@ -268,7 +270,7 @@ def test_who_does_not_act_tells_nobody_until_it_does(child):
     page.set_tag(b"vip", 1 << 16 | 7, active=True)
     told = office.told()
     assert len(told[InternalMessage.NOTIFY]) == 1
-    assert told[InternalMessage.ASK] == [office.call.key]  # it may have ended unheard
+    assert told[InternalMessage.ASK] == [office.call.key]  # the call may have ended unnoticed
     office.told(70)
     page.set_tag(b"vip", 2 << 16 | 7, active=True)
     assert len(office.told(61)[InternalMessage.NOTIFY]) == 1, "also of what was told long ago"
@@ -279,7 +281,7 @@ def test_who_does_not_act_tells_nobody_until_it_does(child):
 
 
 @pytest.mark.parametrize("takes_over", [False, True])
-def test_calls_that_were_taken_over_while_nobody_watched_are_asked_too(takes_over, child):
+def test_calls_taken_over_without_watchers_are_probed_later(takes_over, child):
     child.tables.cluster = page = ClusterPage.create(None, 7, ("vip",))
     page.set_tag(b"vip", 1 << 16 | 7, active=False)
     child.beaten_at = 1.0

@@ -1,4 +1,4 @@
-"""The flood guard: what is counted, who is banned, what the operator hears of it."""
+"""Tests for the flood guard: request counting, bans, and how bans are reported."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ RESPONSE = b"SIP/2.0 200 OK\r\n\r\n"
 
 
 class Gate:
-    """A guard that allows five in a second."""
+    """Flood guard that allows five requests per second."""
 
     def __init__(self, log: Log, *trusted: str) -> None:
         self.sources = Sources.create(None, 64, unit=1_000, density=5, seed=7)
@@ -74,8 +74,8 @@ def gate(log: Log) -> Gate:
         ("::1", "::2", "0:0:0:2::1"),
     ],
 )
-def test_a_source_is_an_address_or_a_network(gate, host, mate, stranger):
-    assert gate.passed(host, 10) == 6  # the sixth is too many, the seventh is stopped
+def test_source_is_ipv4_address_or_ipv6_network(gate, host, mate, stranger):
+    assert gate.passed(host, 10) == 6  # the sixth exceeds the limit, the seventh is dropped
     assert gate.passed(mate, 3) == 0
     assert gate.passed(stranger, 3) == 3
     assert [source for source, _ in gate.sources.banned(1_000_500)] == [source_of(host)]
@@ -83,12 +83,12 @@ def test_a_source_is_an_address_or_a_network(gate, host, mate, stranger):
     assert gate.counters.get(ids.FLOOD_BANS) == 1
 
 
-def test_a_new_source_is_heard_though_it_displaces_another(gate):
+def test_new_source_passes_even_if_it_evicts_another(gate):
     assert all(gate.passed(f"192.0.2.{number}", 1) for number in range(1, 255))
     assert gate.counters.get(ids.FLOOD_DISPLACED) > 0
 
 
-def test_the_ban_ends(gate):
+def test_ban_expires(gate):
     gate.passed("192.0.2.1", 10)
     gate.guard.now_ms += 44_999
     assert gate.passed("192.0.2.1", 1) == 0
@@ -112,14 +112,14 @@ def test_trusted_networks_are_never_banned(log):
     assert gate.counters.get(ids.FLOOD_BANS) == 1
 
 
-def test_one_line_for_each_ban(gate, lines):
+def test_each_ban_is_logged_once(gate, lines):
     gate.guard.now_ms = 1_000_700  # six in 0.7 s
     gate.passed("192.0.2.1", 1_000)
     (line,) = lines
     assert "source banned source=192.0.2.1 rate=9 seconds=45" in line
 
 
-def test_a_ban_is_kept_for_the_history_and_web_servers(gate, log):
+def test_ban_raises_event_for_history_and_webhooks(gate, log):
     events = Inbox.create(None, 4_096)
     log.keep_by(events, list)
     began = wall_ms()
@@ -138,18 +138,18 @@ def shared(gate, tmp_path) -> ScriptTable:
 
 @pytest.fixture
 def bans(gate, log, shared) -> Bans:
-    """Those of a node that shares them, and takes three wrong passwords."""
+    """Return the bans of a node that shares them and bans after three wrong passwords."""
     trusted = Trusted([ipaddress.ip_network("10.0.0.0/8")])
     return Bans(gate.sources, trusted, 90, gate.counters, log, shared, wrong_passwords=3)
 
 
 def banned(gate: Gate) -> dict[str, int]:
-    """Who is banned, and for how many seconds more."""
+    """Return the remaining seconds of each ban, by source."""
     found = gate.sources.banned(monotonic_ms())
     return {source_text(source): round(left_ms / 1_000) for source, left_ms in found}
 
 
-def test_a_ban_outlives_the_server_unless_its_source_is_trusted_now(child, config, log, tmp_path):
+def test_ban_survives_restart_unless_source_is_now_trusted(child, config, log, tmp_path):
     (folder := tmp_path / "own").mkdir()
     node = config.node.model_copy(update={"runtime_dir": folder})
     flood = FloodSettings(wrong_passwords=9)
@@ -169,7 +169,7 @@ def test_a_ban_outlives_the_server_unless_its_source_is_trusted_now(child, confi
     child.tables.close(clean=True)
 
 
-def test_a_ban_holds_at_the_other_nodes_but_for_whom_they_trust(child, config, log, tmp_path):
+def test_ban_applies_on_peers_unless_they_trust_source(child, config, log, tmp_path):
     nodes = []
     for name, trusted in (("one", "10.0.0.0/8"), ("other", "198.51.100.0/24")):
         (folder := tmp_path / name).mkdir()
@@ -196,13 +196,13 @@ def test_a_ban_holds_at_the_other_nodes_but_for_whom_they_trust(child, config, l
 @pytest.mark.parametrize(
     ("seconds", "is_possible"), [(0, False), (1, True), (TEN_YEARS, True), (TEN_YEARS + 1, False)]
 )
-def test_a_ban_has_an_end(bans, seconds, is_possible):
+def test_ban_duration_must_be_within_limits(bans, seconds, is_possible):
     assert not bans.ban("10.1.2.3", 1), "it is trusted"
     with nullcontext() if is_possible else pytest.raises(ValueError, match="lasts up to"):
         assert bans.ban("192.0.2.1", seconds)
 
 
-def test_who_sends_too_many_wrong_passwords_is_banned(gate, bans, lines):
+def test_too_many_wrong_passwords_ban_source(gate, bans, lines):
     for host in ("10.1.2.3", "192.0.2.1"):
         for _ in range(2):
             bans.note_wrong_password(host)
@@ -212,18 +212,18 @@ def test_who_sends_too_many_wrong_passwords_is_banned(gate, bans, lines):
     assert banned(gate) == {"192.0.2.1": 90}
     assert 'source banned source=192.0.2.1 reason="wrong passwords" seconds=90' in lines[-1]
     assert bans.lift(source_of("192.0.2.1"))
-    bans.note_wrong_password("192.0.2.1")  # the first of three again
+    bans.note_wrong_password("192.0.2.1")  # the count starts again
     assert banned(gate) == {}
 
 
-def test_wrong_passwords_count_for_a_network_and_not_for_who_is_trusted(gate, bans, shared):
+def test_wrong_passwords_count_per_network_except_trusted_sources(gate, bans, shared):
     for host in ("2001:db8::1", "2001:db8::2", "2001:db8::3", "10.1.2.3"):
         bans.note_wrong_password(host)
     (name,) = banned(gate)
     assert (shared.get(name), shared.get("wrong 10.1.2.3")) == (b"wrong passwords", None)
 
 
-def test_a_ban_lasts_for_parts_of_a_second_too(gate, bans):
+def test_ban_duration_may_be_fractional(gate, bans):
     for seconds in (100.5, 200.5):
         began = monotonic_ms()
         assert bans.ban("192.0.2.1", seconds)
@@ -231,14 +231,15 @@ def test_a_ban_lasts_for_parts_of_a_second_too(gate, bans):
         assert 0 <= left_ms - 1_000 * seconds <= monotonic_ms() - began
 
 
-def test_a_ban_of_another_node_is_lifted_here(gate, bans):
+def test_ban_from_another_node_can_be_lifted_here(gate, bans):
     bans.ban("192.0.2.1", 100)
-    assert gate.sources.lift(source_of("192.0.2.1"), monotonic_ms())  # as if this one had none
+    # as if this node had no local ban
+    assert gate.sources.lift(source_of("192.0.2.1"), monotonic_ms())
     assert bans.lift(source_of("192.0.2.1"))
     assert not bans.lift(source_of("192.0.2.1"))
 
 
-def test_a_ban_that_is_said_again_begins_anew(gate, bans, lines):
+def test_repeated_ban_restarts_duration(gate, bans, lines):
     assert bans.ban("192.0.2.1", 100)
     assert lines[-1].endswith(" reason=policy seconds=100\n")
     assert bans.ban("192.0.2.1", 900)
@@ -267,7 +268,7 @@ def test_displaced_sources_are_counted(gate):
     assert gate.counters.get(ids.FLOOD_DISPLACED) > 100
 
 
-def test_it_is_made_as_configured(config, child, log, tmp_path):
+def test_flood_guard_is_built_from_settings(config, child, log, tmp_path):
     from workers.udp.datagrams import stops
 
     assert flood_guard_of(child, bans_of(child)) is None
@@ -292,7 +293,7 @@ def test_it_is_made_as_configured(config, child, log, tmp_path):
     assert child.tables.slots.counters(child.slot).get(ids.FLOOD_BANS) == 1
     bans = bans_of(child)
     assert bans is not None
-    bans.note_wrong_password("192.0.2.9")  # which counts for a minute
+    bans.note_wrong_password("192.0.2.9")  # a wrong password counts for a minute
     writer = Writer(1, HybridClock(), wall_ms, child.tables.slots.counters(0))
     counted = ScriptTable(BANNED, child.tables.scripts[BANNED], 0, writer)
     _, ends_ms = counted.look("wrong 192.0.2.9")
@@ -300,7 +301,7 @@ def test_it_is_made_as_configured(config, child, log, tmp_path):
     child.tables.close(clean=True)
 
 
-# -- Commands about pipes and bans, in OpenSIPS' shapes -------------------------------------------
+# -- OpenSIPS-compatible commands for pipes and bans ----------------------------------------------
 
 
 @pytest.fixture
@@ -308,7 +309,7 @@ def now() -> int:
     return time.monotonic_ns() // 1_000_000
 
 
-def test_a_long_name_is_found_as_the_policy_wrote_it(child, now):
+def test_rl_list_finds_pipe_by_its_full_long_name(child, now):
     child.tables.pipes.check(b"n" * 200, 10, SBT, now)
     shown = Commands(child).call("rl_list", {"pipe": "n" * 200})
     assert shown["Pipe"]["counter"] == 1

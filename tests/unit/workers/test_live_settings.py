@@ -1,4 +1,4 @@
-"""Each setting that a reload takes over reaches a worker, in the unit that it has there."""
+"""Tests that each reloadable setting reaches the worker, converted to the worker's unit."""
 
 from __future__ import annotations
 
@@ -83,7 +83,7 @@ FOLLOWED: dict[tuple[str, str, Any], tuple[Callable[[Any], Any], Any]] = {
         lambda w: w.emergency.numbers, [b"110", b"117", b"118", b"144"]),
 }
 # fmt: on
-ELSEWHERE = {  # and who follows what no part of a worker does
+ELSEWHERE = {  # reloadable settings that are applied or tested elsewhere
     ("dialog", "lamps_show_callers"): "the notifier",
     ("dialog", "race_condition_timeout"): "the timekeeper",
     ("dialog", "renegotiate"): "control, which transfers calls",
@@ -105,7 +105,7 @@ def config(config: Config) -> Config:
     return Config.model_validate({**given, "push": {"url": "http://192.0.2.9/"}})
 
 
-def test_no_live_setting_is_left_out():
+def test_every_reloadable_setting_is_covered():
     known = {(section, name) for section, name, _ in FOLLOWED} | ELSEWHERE.keys()
     live = {(section, name) for section in SECTIONS for name in LIVE_SETTINGS[section]}
     assert live == known
@@ -114,7 +114,7 @@ def test_no_live_setting_is_left_out():
 @pytest.mark.parametrize(
     ("changed", "seen"), FOLLOWED.items(), ids=[f"{where}-{name}" for where, name, _ in FOLLOWED]
 )
-def test_a_worker_follows_a_setting(changed, seen, child, config, tmp_path):
+def test_worker_applies_reloaded_setting(changed, seen, child, config, tmp_path):
     section, name, value = changed
     look, expected = seen
     (tmp_path / "world").mkdir()
@@ -127,7 +127,7 @@ def test_a_worker_follows_a_setting(changed, seen, child, config, tmp_path):
     assert found[1] == expected != found[0]
 
 
-def test_a_worker_follows_all_that_a_policy_says(child, config, tmp_path):
+def test_worker_enables_features_that_reloaded_policy_uses(child, config, tmp_path):
     text = """
 async def on_request(request): {}
 def on_reply(reply): pass
@@ -155,7 +155,7 @@ async def find_password(user, domain): return None
 
 
 def with_one(config: Config, section: str, name: str, value: object) -> Config:
-    """The configuration with another value in one place."""
+    """Return a copy of `config` with one setting changed."""
     settings = getattr(config, section)
     changed = type(settings).model_validate({**settings.model_dump(exclude_none=True), name: value})
     return config.model_copy(update={section: changed})

@@ -1,8 +1,8 @@
-"""What a supervisor does in its life, step by step: lives.txt.
+"""Supervisor lifecycle scenarios, compared step by step with lives.txt.
 
-First stands what happens to it, then what it does, a line for each of its turns.
-`.venv/bin/pytest tests/unit/workers/test_lives.py --rewrite` writes it anew. Read the difference:
-you decide whether it is right.
+Each scenario lists its events, then the supervisor's actions, one line per loop iteration.
+`.venv/bin/pytest tests/unit/workers/test_lives.py --rewrite` regenerates the file; review the diff
+before accepting it.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ LIVES = Path(__file__).parent / "lives.txt"
 HELD = ("make_room", "give_back", "bind_sockets", "keep_sockets", "wake_all")
 PLACES = ("enter", "begin", "order", "leave_listeners", "announce", "stop")
 COUNTED = {column: name for name, column in counters.BY_NAME.items()}
-FIELDS = (  # of a line of the log
+FIELDS = (  # substitutions that normalize the fields of a log line
     (re.escape(VERSION), "VERSION"),
     (re.escape(FOLDER), "FOLDER"),
     (r"<\w+\.(\w+): \d+>", r"\1"),
@@ -52,11 +52,11 @@ FIELDS = (  # of a line of the log
 
 
 class Over(BaseException):
-    """Nothing more happens, or the process is another program now."""
+    """End of the scenario: no events are left, or the process has exec'd another program."""
 
 
 class Noted:
-    """An object some of whose calls are noted."""
+    """Proxy that records calls to selected methods of an object."""
 
     def __init__(self, whole: Any, names: tuple[str, ...], note: Callable[..., None]) -> None:
         self._whole, self._names, self._note = whole, names, note
@@ -74,14 +74,14 @@ class Noted:
 
 
 def shown(word: object) -> str:
-    """As it stands in the file."""
+    """Format a value as it appears in the transcript."""
     if isinstance(word, set | tuple | list):
         return "+".join(map(shown, word)) or "nothing"
     return word.name if isinstance(word, WorkerCommand) else str(word)
 
 
 class Life(System):
-    """A supervisor whose every step is written down."""
+    """Simulated supervisor whose every action is recorded."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -90,12 +90,12 @@ class Life(System):
         self.turn: list[str] = []
         self.up: set[str] = set()
         self.trials: dict[int, tuple[str, int]] = {}
-        self.hanging: set[str] = set()  # titles of processes that do nothing any more
-        self.busy: set[int] = set()  # generations whose workers live, and read no orders
+        self.hanging: set[str] = set()  # titles of hung processes
+        self.busy: set[int] = set()  # generations whose workers are alive but ignore commands
         self.broken: set[str] = set()  # titles of processes of this program that cannot start
-        self.found = ""  # the version of the program that is there now
+        self.found = ""  # version of the program now installed
         self.is_gone = False
-        self.tried: tuple[Any, ...] = ()  # what the last trial was given
+        self.tried: tuple[Any, ...] = ()  # arguments of the last trial run
         held, machine, rows = self.property, self.machine, self.property.rows
         for name in HELD:
             setattr(held, name, getattr(Noted(held, HELD, self.note), name))
@@ -112,7 +112,10 @@ class Life(System):
         held.log_output.sink.reopen = lambda: "" if self.found else "No space left"
 
     def note(self, *words: object) -> None:
-        """One thing that is done; the same with several places is one. The watchdog has a test."""
+        """Record an action, merging repeats for several worker positions.
+
+        Watchdog notifications are left out because they have their own test.
+        """
         name, *rest = map(shown, words)
         last = self.turn[-1].split(" ") if self.turn else []
         if name in {"order", "enter", "leave_listeners"} and last[:1] + last[2:] == [
@@ -124,7 +127,7 @@ class Life(System):
             self.turn.append(" ".join([name, *rest]).replace("\n", " ").replace(VERSION, "VERSION"))
 
     def note_line(self, line: str) -> None:
-        """A line of the log; here all say again and again that they are up."""
+        """Record a log line, dropping the repeated "is up" reports of simulated children."""
         event, _, fields = line.partition(" {")
         if event == "process is up":
             event, fields = fields.split("'")[3] + " is up", ""
@@ -167,14 +170,14 @@ class Life(System):
         if self.turn:
             self.lines.append(f"{self.machine.clock - 100:.2f}  {'; '.join(self.turn)}")
             self.turn.clear()
-        for slot in self.slots:  # who is asked to make room does so
+        for slot in self.slots:  # children that were asked to stop do so
             if slot.pid and slot.ends_by is not None and slot.generation not in self.lingering:
-                os.eventfd_read(slot.stop_fd)  # fails unless it has been told
+                os.eventfd_read(slot.stop_fd)  # fails unless the child was notified
                 self.machine.end(slot.pid, ExitCode.OK)
         super().live()
 
     def does(self, slot: Slot) -> bool:
-        """Whether it does what it is there for."""
+        """Return True if the child in `slot` should act in this step."""
         if slot.generation in self.busy:
             self.property.rows.beats[slot.row] += 1
         if slot.title in self.broken and slot.image == self.property.lineage.number:
@@ -194,7 +197,7 @@ class Life(System):
         else:
             super().try_revision(pid)
 
-    # -- what happens to it ------------------------------------------------------------------------
+    # -- scenario events ---------------------------------------------------------------------------
 
     def steps_of(self, text: str) -> Iterator[Callable[[], None]]:
         for each in text.split(", "):
@@ -204,17 +207,17 @@ class Life(System):
                 yield self.lines.clear
             elif word == "wait":
                 yield from self.passes(float(*rest))
-            elif word.isupper():  # several with a + come at once
+            elif word.isupper():  # signals joined by + arrive together
                 yield self.send(*(getattr(signal, f"SIG{name}") for name in word.split("+")))
             else:
                 yield lambda word=word, rest=rest: getattr(self, f"let_{word}")(*rest)
 
     def let_be(self, how: str, generation: str) -> None:
-        """Workers of a generation: failing, reluctant, lingering or busy."""
+        """Make a generation's workers failing, reluctant, lingering or busy."""
         getattr(self, how).add(int(generation))
 
     def let_room(self, for_whom: str) -> None:
-        """No further address can be had."""
+        """Make binding further addresses fail if `for_whom` is "nobody"."""
         self.property.no_room = for_whom == "nobody"
 
     def let_talk(self, place: str, calls: str) -> None:
@@ -229,7 +232,7 @@ class Life(System):
         self.machine.end(slot.pid, ExitCode.OK)
 
     def let_relapse(self, *title: str) -> None:
-        """It crashes, as so often: the next one has to wait for long."""
+        """Crash a process after many earlier crashes, so that its restart delay is long."""
         slot = next(each for each in self.slots if each.title == " ".join(title))
         slot.failures.extend([self.machine.clock] * 12)
         self.machine.end(slot.pid, ExitCode.CRASHED)
@@ -244,14 +247,14 @@ class Life(System):
         self.hanging.discard(" ".join(title))
 
     def let_deaf(self) -> None:
-        """Who hangs does not even write where it is."""
+        """Make children ignore every signal but SIGKILL, even the request for a traceback."""
         self.machine.deaf = True
 
     def let_forks(self, fail: str) -> None:
         self.machine.fork_fails = int(fail)
 
     def let_files(self, count: str, host: str) -> None:
-        """The files say so many workers, and this address."""
+        """Change the configuration files to `count` workers listening on `host`."""
         config = SimpleNamespace(**vars(self.property.config))
         config.listen = ListenSettings(udp=(Endpoint(host, 5060),))
         said = {"udp": int(count), "model_fields_set": {"udp"}}
@@ -259,13 +262,13 @@ class Life(System):
         self.verdict = ConfigRevision(config, marshal.dumps("policy"))  # type: ignore[arg-type]
 
     def let_start(self, count: str, host: str) -> None:
-        """This program has found such files; who is no worker holds connections."""
+        """Start with this configuration, and make the non-worker child a streams process."""
         self.let_files(count, host)
         self.property.config = self.verdict.config
         self.slots[0].spec = replace(self.slots[0].spec, role="streams")
 
     def let_vanish(self) -> None:
-        """The program is gone between its trial and the exec."""
+        """Remove the new program between its trial run and the exec."""
         self.is_gone = True
 
     def become(self, program: Program, state: list[str], environment: dict[str, str]) -> NoReturn:
@@ -276,11 +279,11 @@ class Life(System):
         over(self, "become", program, *state)
 
     def let_program(self, version: str) -> None:
-        """It is there, and can take over."""
+        """Install a program of `version` that passes the trial run."""
         self.found = version
 
     def let_come(self, version: str, lacking: str = "") -> None:
-        """This program has just been handed everything by that version, or been given it back."""
+        """Start as if just upgraded from `version`, or rolled back if it is "back"."""
         known = [SimpleNamespace(role=each.role) for each in self.slots if each.role != lacking]
         command = Program(executable="the one before", arguments=(), path="", version=version)
         before = SimpleNamespace(command=command, area=os.dup(0))
@@ -291,7 +294,7 @@ class Life(System):
             lineage.came.before, lineage.failed = None, "version 2: worker 3 could not start"
         config.workers.model_fields_set = frozenset()
         life.stage = life.told = Stage.RUNNING
-        self.slots.sort(key=lambda slot: slot.role == lacking)  # new kinds come last
+        self.slots.sort(key=lambda slot: slot.role == lacking)  # new roles come last
         for slot in self.slots:
             slot.ever_up, slot.respawn_at = True, 0.0
             if slot.role != lacking:
@@ -307,7 +310,7 @@ def over(life: Life, *words: object) -> NoReturn:
 
 
 def state_of(_: object, family: Children, reload_asked: bool) -> list[str]:
-    """What is handed over, in words."""
+    """Describe the state that an upgrade hands over, as words for the transcript."""
     living = [[slot.title for slot in each.living] for each in family.generations]
     return ["with", ", ".join(map(shown, living)), *["and reload"] * reload_asked]
 
@@ -329,7 +332,9 @@ SCENES = sections(LIVES)
 
 
 @pytest.mark.parametrize(("title", "text"), SCENES, ids=[title for title, _ in SCENES])
-def test_every_step(title: str, text: str, life: Life, request: Any) -> None:
+def test_supervisor_actions_match_transcript(
+    title: str, text: str, life: Life, request: Any
+) -> None:
     happens = text.partition("\n")[0]
     first, *steps = life.steps_of(happens)
     first()

@@ -1,4 +1,7 @@
-"""Rows of registrations that other nodes hold too: tombstones are none, and beat what is loaded."""
+"""Tests for storing replicated registrations in SQL.
+
+Tombstones have no row, and they win over rows that are loaded.
+"""
 
 from __future__ import annotations
 
@@ -97,19 +100,19 @@ def contacts(mirror: LocationMirror) -> list[str]:
 
 
 def execute(mirror: Mirror, statement: str) -> list[Any]:
-    """Somebody else is at work in the database; the first column of what comes of it."""
+    """Run `statement` as another database client and return the first result column."""
     with closing(sqlite3.connect(str(mirror.database.url.database))) as plain, plain:
         return [row[0] for row in plain.execute(statement)]
 
 
 def put(mirror: LocationMirror, *bindings: Binding, key: bytes = AOR) -> None:
-    """The record is this now, and is written."""
+    """Replace the record's bindings and write them to the database."""
     assert commit_bindings(mirror.table, key, mirror.table.snapshot(key)[1], [*bindings])
     mirror.note([key]), mirror.flush()
 
 
 def at(second: int, binding: Binding) -> Binding:
-    """As it was changed so long from now."""
+    """Return `binding`, marked as changed `second` seconds from now."""
     binding.version, binding.modified = version_at(NOW + second), NOW + second
     return binding
 
@@ -126,7 +129,7 @@ def stored(child: Child) -> list[Binding]:
     return [] if payload is None else decode(payload)
 
 
-def test_a_tombstone_deletes_its_row_and_is_none(mirror, editor):
+def test_tombstone_deletes_row_and_is_not_stored_as_one(mirror, editor):
     editor.add(AOR, phone(b"sip:a@h1"), NOW, NOW * 1_000)
     editor.add(AOR, phone(b"sip:b@h2"), NOW, NOW * 1_000)
     assert write(mirror) == ["sip:a@h1", "sip:b@h2"]
@@ -140,8 +143,8 @@ def test_a_tombstone_deletes_its_row_and_is_none(mirror, editor):
 
 
 @pytest.mark.parametrize(("flow", "by_call_id"), [(0, False), (1, False), (0, True)])
-def test_a_row_does_not_bring_back_what_was_removed(make_mirror, child, editor, flow, by_call_id):
-    """The server ends before the row is deleted, and begins with the table it had."""
+def test_stale_row_does_not_restore_removed_binding(make_mirror, child, editor, flow, by_call_id):
+    """The server stops before the row is deleted, and restarts with its previous table."""
     child.config = with_one(child.config, "registrar", "match_call_id", by_call_id)
     mirror = make_mirror()
     mirror.compare()
@@ -155,8 +158,8 @@ def test_a_row_does_not_bring_back_what_was_removed(make_mirror, child, editor, 
     assert [each.flags for each in stored(child)] == [REMOVED]
 
 
-def test_a_loaded_row_has_an_origin_and_beats_nobody(mirror, make_mirror, child):
-    """Of a program without versions, or of a clock that was ahead."""
+def test_loaded_row_gets_local_origin_and_no_future_version(mirror, make_mirror, child):
+    """The row was written without a version, or with a clock that was ahead."""
     table = child.tables.location
     commit_bindings(table, AOR, 0, [phone(b"sip:a@h1"), phone(b"sip:b@h1")])
     write(mirror)
@@ -171,11 +174,11 @@ def test_a_loaded_row_has_an_origin_and_beats_nobody(mirror, make_mirror, child)
             assert encode([loaded])
 
 
-# -- What nobody knows: whether a COMMIT was made, and what comes late ----------------------------
+# -- Commits with unknown outcome, and late commits -----------------------------------------------
 
 
-def test_a_commit_without_an_answer_may_have_been_made(mirror, child, monkeypatch):
-    """A phone has left by the time the database is back; on a node alone that leaves no trace."""
+def test_unacknowledged_commit_is_treated_as_possibly_applied(mirror, child, monkeypatch):
+    """A phone unregisters during the outage, which leaves no tombstone on a standalone node."""
     transaction = mirror.database.transaction
     editor = Editor(child.tables.location, RegistrarRules([b"example.com"], node=7), HybridClock())
 
@@ -195,8 +198,8 @@ def test_a_commit_without_an_answer_may_have_been_made(mirror, child, monkeypatc
     assert write(mirror) == ["sip:b@h1"]
 
 
-def test_a_removal_that_was_committed_late_is_heard_all_the_same(mirror, make_mirror, editor):
-    """Its note bears the time at which its transaction began."""
+def test_late_committed_removal_is_still_read(mirror, make_mirror, editor):
+    """The removal record carries the time at which its transaction began."""
     editor.add(AOR, phone(b"sip:a@h1"), NOW, NOW * 1_000)
     write(mirror)
     other = make_mirror()
@@ -211,9 +214,7 @@ def test_a_removal_that_was_committed_late_is_heard_all_the_same(mirror, make_mi
 
 
 @pytest.mark.parametrize(("ahead_s", "left"), [(20, []), (500, ["sip:a@h1"])])
-def test_no_removal_is_believed_of_a_node_whose_clock_is_ahead(
-    mirror, child, editor, ahead_s, left
-):
+def test_removal_from_node_with_clock_far_ahead_is_ignored(mirror, child, editor, ahead_s, left):
     editor.add(AOR, phone(b"sip:a@h1"), NOW, NOW * 1_000)
     gone = tombstone_of(phone(b"sip:a@h1"), NOW, 8)
     gone.version = version_at(int(time.time()) + ahead_s)
@@ -223,8 +224,8 @@ def test_no_removal_is_believed_of_a_node_whose_clock_is_ahead(
     assert there == left
 
 
-def test_whom_another_node_removed_while_the_database_was_away_is_not_written_again(mirror, child):
-    """Its row is missing among others that the database may have lost."""
+def test_binding_removed_by_peer_during_outage_is_not_rewritten(mirror, child):
+    """Its row is missing, just like rows that the database may have lost."""
     commit_bindings(child.tables.location, AOR, 0, [phone(b"sip:a@h1")])
     write(mirror)
     mirror.look_again()
@@ -238,7 +239,7 @@ def test_whom_another_node_removed_while_the_database_was_away_is_not_written_ag
     assert (contacts(mirror), [each.flags for each in stored(child)]) == ([], [REMOVED])
 
 
-def test_a_node_that_comes_back_forgets_who_has_no_row_and_keeps_its_tombstones(mirror, child):
+def test_returning_node_drops_bindings_without_row_but_keeps_tombstones(mirror, child):
     there, gone = phone(b"sip:a@h1"), tombstone_of(phone(b"sip:a@h2"), NOW, 7)
     there.version = gone.version = version_at(NOW - 9)
     mirror.left = version_at(NOW)
@@ -248,7 +249,7 @@ def test_a_node_that_comes_back_forgets_who_has_no_row_and_keeps_its_tombstones(
     assert [each.flags for each in stored(child)] == [REMOVED, 0]
 
 
-def test_a_flow_that_another_node_has_written_goes_whatever_its_contact_was(mirror, make_mirror):
+def test_flow_written_by_peer_is_deleted_whatever_its_contact(mirror, make_mirror):
     other, table = make_mirror(), mirror.table
     other.compare()
     commit_bindings(table, AOR, 0, [phone(b"sip:a@h1", 1), phone(b"sip:b@h1", 2)])
@@ -259,16 +260,14 @@ def test_a_flow_that_another_node_has_written_goes_whatever_its_contact_was(mirr
     assert write(other) == ["sip:b@h1"]
 
 
-def test_where_removals_cannot_be_noted_phones_leave_all_the_same(
-    mirror, editor, lines, monkeypatch
-):
+def test_rows_are_deleted_even_without_removals_table(mirror, editor, lines, monkeypatch):
     editor.add(AOR, phone(b"sip:a@h1"), NOW, NOW * 1_000)
     write(mirror)
     execute(mirror, "DROP TABLE sipherd_removed")
     assert editor.remove(AOR, NOW * 1_000)
     assert write(mirror) == []
     usable = [mirror.removals.is_usable]
-    mirror.removals.write(None, [(AOR, stored(mirror.child)[0])])  # the database is not asked
+    mirror.removals.write(None, [(AOR, stored(mirror.child)[0])])  # the database is not accessed
     for seconds in (RETRY_S - 5, RETRY_S + 5):
         later = time.monotonic() + seconds
         with monkeypatch.context() as patched:
@@ -281,7 +280,7 @@ def test_where_removals_cannot_be_noted_phones_leave_all_the_same(
     assert sum("removals not shared" in line for line in lines) == 2
 
 
-def test_who_loses_against_another_server_notes_its_removals_the_second_time(mirror, editor):
+def test_removals_are_recorded_on_retry_after_deadlock(mirror, editor):
     editor.add(AOR, phone(b"sip:a@h1"), NOW, NOW * 1_000)
     write(mirror)
     assert editor.remove(AOR, NOW * 1_000)
@@ -298,9 +297,9 @@ def test_who_loses_against_another_server_notes_its_removals_the_second_time(mir
     assert (len(notes), mirror.removals.is_usable) == (2, True)
 
 
-def test_a_removal_is_noted_for_as_long_as_the_contact_could_have_lasted(make_mirror, child):
+def test_removal_record_is_kept_for_longest_registration(make_mirror, child):
     mirror = make_mirror()
-    child.config = with_one(child.config, "registrar", "max_expires", 20_000)  # by a reload
+    child.config = with_one(child.config, "registrar", "max_expires", 20_000)  # as after a reload
     child.config = child.config.model_copy(
         update={"push": SimpleNamespace(reached=True, max_expires=30_000)}
     )
@@ -313,7 +312,7 @@ def test_a_removal_is_noted_for_as_long_as_the_contact_could_have_lasted(make_mi
         mirror.database.transaction(lambda each, values=values: each.execute(note, values))
     mirror.compare()
     assert mirror.database.fetch(text("SELECT id FROM sipherd_removed")) == [(0,)]
-    for seconds, left in ((30, [0]), (120, [])):  # they are gone through once a minute
+    for seconds, left in ((30, [0]), (120, [])):  # old records are purged once a minute
         execute(mirror, "UPDATE sipherd_removed SET noted_at = 1")
         mirror.clock.read = lambda _, seconds=seconds: began + seconds
         mirror.hear()
@@ -321,7 +320,7 @@ def test_a_removal_is_noted_for_as_long_as_the_contact_could_have_lasted(make_mi
 
 
 @pytest.mark.parametrize("by_call_id", [False, True])
-def test_contacts_that_their_calls_tell_apart_are_loaded_apart(make_mirror, child, by_call_id):
+def test_contacts_distinguished_by_call_id_are_loaded_separately(make_mirror, child, by_call_id):
     child.config = with_one(child.config, "registrar", "match_call_id", by_call_id)
     first, second = phone(b"sip:a@h1"), phone(b"sip:a@h1")
     second.call_id = b"another"
@@ -337,8 +336,8 @@ def test_contacts_that_their_calls_tell_apart_are_loaded_apart(make_mirror, chil
     assert len(stored(child)) == 1 + by_call_id
 
 
-def test_a_row_in_plain_letters_is_deleted_with_its_phone(mirror, child):
-    """The database refuses others."""
+def test_row_stored_as_ascii_is_deleted_with_its_binding(mirror, child):
+    """The database rejects non-ASCII characters."""
     judge = "WHEN NEW.user_agent LIKE '%ü%' BEGIN SELECT RAISE(ABORT, 'no'); END"
     execute(mirror, f"CREATE TRIGGER judge BEFORE INSERT ON location {judge}")
     table, spoken = child.tables.location, phone(b"sip:a@h1")
@@ -351,7 +350,7 @@ def test_a_row_in_plain_letters_is_deleted_with_its_phone(mirror, child):
     assert contacts(mirror) == []
 
 
-def test_phones_that_came_and_went_while_the_database_was_away_take_no_memory(mirror, editor):
+def test_bindings_added_and_removed_during_outage_use_no_memory(mirror, editor):
     editor.add(AOR, phone(b"sip:a@h1"), NOW, NOW * 1_000)
     gone = [b"%d" % number for number in range(SPARE_NOTES)]
     mirror.note([AOR, *gone])
@@ -361,7 +360,7 @@ def test_phones_that_came_and_went_while_the_database_was_away_take_no_memory(mi
     assert [*mirror.pending] == [AOR, b"x", b"y"]
 
 
-def test_a_stripe_is_noted_alone_and_the_table_to_its_end(mirror, monkeypatch):
+def test_stripe_or_whole_table_can_be_marked_pending(mirror, monkeypatch):
     table, keys = mirror.table, {b"u%d" % number for number in range(9)}
     monkeypatch.setattr("workers.storage.mirrored_table.BATCH", 2)
     for key in keys:
@@ -374,10 +373,8 @@ def test_a_stripe_is_noted_alone_and_the_table_to_its_end(mirror, monkeypatch):
     assert {*mirror.pending} == {key for key in keys if stripes[key] == last}
 
 
-def test_many_records_are_gone_through_in_parts_with_signs_of_life(
-    make_mirror, editor, monkeypatch
-):
-    """Or the process that has 100,000 to write or to read is taken for hung."""
+def test_many_records_are_processed_in_batches_with_heartbeats(make_mirror, editor, monkeypatch):
+    """Otherwise a process that reads or writes 100,000 records would be considered hung."""
     mirror, seen = make_mirror(), []
     table, keys = mirror.table, [b"u%d@example.com" % number for number in range(5)]
     for name in ("BATCH", "RECORDS", "ROWS"):
@@ -387,7 +384,7 @@ def test_many_records_are_gone_through_in_parts_with_signs_of_life(
     for key in keys:
         editor.add(key, phone(b"sip:a@h1"), NOW, (NOW - 9) * 1_000)
     mirror.note(keys), mirror.flush()
-    execute(mirror, "UPDATE location SET contact_id = substr(username, 2)")  # neighbours
+    execute(mirror, "UPDATE location SET contact_id = substr(username, 2)")  # consecutive IDs
     for key in keys:
         table.commit(key, table.snapshot(key)[1], None, 0, 0)
     assert mirror.compare() == 5
@@ -396,13 +393,13 @@ def test_many_records_are_gone_through_in_parts_with_signs_of_life(
     execute(mirror, "DELETE FROM location")
     mirror.look_again()
     assert [mirror.look_on(), mirror.look_on(), len(mirror.pending)] == [True, True, 2]
-    del mirror.known[[*mirror.known][2]]  # it has run out meanwhile
+    del mirror.known[[*mirror.known][2]]  # it has expired meanwhile
     while mirror.look_on():
         pass
     assert len(mirror.pending) == 4
 
 
-def test_what_is_written_while_rows_are_read_again_is_not_missing(mirror, editor):
+def test_row_written_during_rescan_is_not_considered_missing(mirror, editor):
     mirror.look_again()
     assert mirror.look_on()
     editor.add(AOR, phone(b"sip:a@h1"), NOW, int(time.time() + 5) * 1_000)
@@ -416,10 +413,10 @@ def test_what_is_written_while_rows_are_read_again_is_not_missing(mirror, editor
     ("event_", "found"),
     [("loaded", "abc"), ("removal heard", "bc"), ("removed while we were stopped", "bc")],
 )
-def test_a_phone_that_registers_in_the_same_instant_is_not_lost_nor_is_the_news(
+def test_concurrent_register_and_database_change_are_both_kept(
     mirror, child, editor, monkeypatch, event_, found
 ):
-    """A worker comes between the look at a record and its change."""
+    """A worker changes the record between the mirror's read and its commit."""
     table, name = mirror.table, "commit_record" if event_ == "removal heard" else "commit_bindings"
     commit = getattr(location_mirror, name)
 
@@ -447,9 +444,7 @@ def test_a_phone_that_registers_in_the_same_instant_is_not_lost_nor_is_the_news(
     assert there == written == [f"sip:{each}@h" for each in found]
 
 
-def test_a_row_that_meets_a_record_that_somebody_holds_is_named_and_stays(
-    mirror, make_mirror, lines
-):
+def test_row_for_locked_record_is_logged_and_kept(mirror, make_mirror, lines):
     table = mirror.table
     commit_bindings(table, AOR, 0, [phone(b"sip:a@h1")])
     write(mirror)
@@ -464,12 +459,12 @@ def test_a_row_that_meets_a_record_that_somebody_holds_is_named_and_stays(
     gone = at(1, tombstone_of(phone(b"sip:a@h1"), NOW, 8))
     mirror.database.transaction(lambda each: mirror.removals.write(each, [(AOR, gone)]))
     table.acquire(table.hash_of(AOR) & table.stripe_mask)
-    mirror.hear()  # nor does a removal end the process
+    mirror.hear()  # a removal must not crash the process either
     table.arena.unlock(table.stripe_at(table.hash_of(AOR)))
 
 
 @pytest.mark.parametrize("is_new", [False, True])
-def test_notes_of_removals_that_cannot_be_read_are_done_without(mirror, make_mirror, lines, is_new):
+def test_unreadable_removals_table_is_logged_once_and_skipped(mirror, make_mirror, lines, is_new):
     execute(mirror, "ALTER TABLE sipherd_removed RENAME COLUMN id TO other")
     mirror = make_mirror() if is_new else mirror
     for _ in range(2):
@@ -480,17 +475,15 @@ def test_notes_of_removals_that_cannot_be_read_are_done_without(mirror, make_mir
 
 
 @pytest.mark.parametrize(("is_local", "written"), [(False, "00:00:07"), (True, "09:00:07")])
-def test_times_beside_rows_of_opensips_are_those_of_this_machine(tokyo, is_local, written):
+def test_timestamps_use_local_time_alongside_opensips_rows(tokyo, is_local, written):
     clock = DatabaseClock(create_engine("sqlite://").dialect)
     clock.is_local = is_local
     assert clock.as_time(7) == f"1970-01-01 {written}"
     assert clock.as_seconds(clock.as_time(7)) == 7
 
 
-def test_rows_are_written_in_order_and_refreshed_in_part_unless_others_write_to_them(
-    mirror, monkeypatch
-):
-    """Two nodes that take their locks in one order cannot wait for each other."""
+def test_rows_are_written_in_order_and_partially_updated_unless_shared(mirror, monkeypatch):
+    """Two nodes that lock rows in the same order cannot deadlock."""
     keys, table = [b"u%d@example.com" % number for number in range(DELETED + 1)], mirror.table
     execute(mirror, "CREATE TABLE seen (name, number)")
     events = [(each, "location", "contact_id") for each in ("INSERT", "UPDATE", "DELETE")]
@@ -523,7 +516,7 @@ def test_rows_are_written_in_order_and_refreshed_in_part_unless_others_write_to_
     assert [*map(mirror.counters.get, counted)] == [6 * len(keys), 0, 1]
 
 
-def test_each_removal_is_heard_and_all_of_them_when_everything_is_compared(mirror, make_mirror):
+def test_new_removals_are_read_and_all_of_them_on_full_comparison(mirror, make_mirror):
     other, bob = make_mirror(), b"bob@example.com"
     other.compare()
     for second in (1, 2):
@@ -544,10 +537,10 @@ def test_each_removal_is_heard_and_all_of_them_when_everything_is_compared(mirro
 @pytest.mark.parametrize(
     ("user", "has_index"), [(b"a" * 70, True), (b"\xfc", True), (b"alice", False)]
 )
-def test_who_removes_all_contacts_removes_those_that_other_nodes_had_written_before(
+def test_removing_all_contacts_also_deletes_earlier_rows_of_peers(
     mirror, make_mirror, user, has_index
 ):
-    """But a large table is not searched for them."""
+    """Without an index the table is not searched for those rows, because it may be large."""
     if not has_index:
         execute(mirror, "DROP INDEX username_domain_idx")
     other, key, (gone,) = make_mirror(), user + b"@example.com", all_of_them()
@@ -568,7 +561,7 @@ def test_who_removes_all_contacts_removes_those_that_other_nodes_had_written_bef
 
 
 @pytest.mark.parametrize("left", [[], [tombstone_of(phone(b"sip:a@h"), NOW, 7)]])
-def test_what_a_row_says_to_opensips_alone_stays_until_the_phone_leaves(mirror, left):
+def test_opensips_only_columns_are_kept_until_binding_is_removed(mirror, left):
     put(mirror, at(0, phone(b"sip:a@h")))
     execute(mirror, "UPDATE location SET attr = 'theirs'"), mirror.compare()
     put(mirror, at(1, phone(b"sip:a@h")))
@@ -579,7 +572,7 @@ def test_what_a_row_says_to_opensips_alone_stays_until_the_phone_leaves(mirror, 
 
 @pytest.mark.parametrize(
     ("contact", "ours", "theirs", "then"),
-    [  # this server has started at -100
+    [  # this server started at -100
         (b"sip:a@h", -200, -300, [-100]),
         (b"sip:a@h", -200, -50, [-50]),
         (b"sip:a@h", -200, -200, [-200]),
@@ -587,7 +580,7 @@ def test_what_a_row_says_to_opensips_alone_stays_until_the_phone_leaves(mirror, 
         (b"sip:b@h", -200, -300, [-300, -200]),
     ],
 )
-def test_a_row_of_opensips_is_later_than_what_is_from_before_the_start(
+def test_opensips_row_is_newer_than_bindings_from_before_start(
     tokyo, mirror, make_mirror, child, contact, ours, theirs, then
 ):
     put(mirror, at(theirs, phone(b"sip:a@h")))
@@ -601,7 +594,7 @@ def test_a_row_of_opensips_is_later_than_what_is_from_before_the_start(
     assert (mirror.clock.is_local, started.clock.is_local) == (False, True)
 
 
-def test_a_damaged_record_deletes_no_row_and_is_replaced_by_one_put_in_by_hand(mirror, child):
+def test_corrupt_record_keeps_row_and_is_replaced_by_manual_row(mirror, child):
     put(mirror, at(0, phone(b"sip:a@h")))
     mirror.table.commit(AOR, mirror.table.snapshot(AOR)[1], b"damaged", 0, 0)
     assert write(mirror) == ["sip:a@h"]
@@ -614,7 +607,7 @@ def test_a_damaged_record_deletes_no_row_and_is_replaced_by_one_put_in_by_hand(m
     ("change", "use_domain"),
     [("contact_id = 7", False), ("kv_store = NULL", False), ("kv_store = NULL", True)],
 )
-def test_a_node_that_comes_back_knows_its_rows_by_their_number_or_version(
+def test_returning_node_recognizes_its_rows_by_id_or_version(
     make_mirror, child, monkeypatch, change, use_domain
 ):
     child.config = with_one(child.config, "registrar", "match_call_id", True)
@@ -626,11 +619,11 @@ def test_a_node_that_comes_back_knows_its_rows_by_their_number_or_version(
     execute(mirror, f"UPDATE location SET {change}")
     mirror.compare()
     assert (write(mirror), mirror.table.count) == (["sip:a@h"], 1)
-    put(mirror, there, at(-8, phone(b"sip:b@h")))  # another node tells of it only now
+    put(mirror, there, at(-8, phone(b"sip:b@h")))  # replicated from another node only now
     assert contacts(mirror) == ["sip:a@h", "sip:b@h"]
 
 
-def test_each_contact_of_a_user_is_looked_at_again_by_itself(mirror, make_mirror, child):
+def test_rescan_reconciles_each_contact_separately(mirror, make_mirror, child):
     first = [at(-9 + n, phone(b"sip:%d@h" % n)) for n in range(3)]
     put(mirror, *first)
     execute(mirror, "DELETE FROM location WHERE contact = 'sip:0@h'"), look_again(mirror)
@@ -651,7 +644,7 @@ def test_each_contact_of_a_user_is_looked_at_again_by_itself(mirror, make_mirror
     )
 
 
-def test_a_node_alone_believes_a_row_that_is_some_hours_ahead(make_mirror, child, monkeypatch):
+def test_standalone_node_accepts_row_up_to_a_day_ahead(make_mirror, child, monkeypatch):
     monkeypatch.setattr(Config, "replicates", lambda *_: False)
     mirror = make_mirror()
     put(mirror, at(80_000, phone(b"sip:a@h")))
@@ -662,7 +655,7 @@ def test_a_node_alone_believes_a_row_that_is_some_hours_ahead(make_mirror, child
     assert stored(child)[0].version <= version_at(int(time.time()) + 86_400), "a day at most"
 
 
-def test_a_database_that_is_set_aside_is_forgotten_and_one_of_opensips_2_given_up(mirror):
+def test_set_aside_clears_state_and_opensips_2_schema_is_rejected(mirror):
     put(mirror, phone(b"sip:a@h")), mirror.note([AOR]), mirror.look_again(), mirror.set_aside()
     assert (mirror.current, mirror.known, mirror.pending, mirror.look_on()) == (
         False,
@@ -674,7 +667,7 @@ def test_a_database_that_is_set_aside_is_forgotten_and_one_of_opensips_2_given_u
         mirror.take_over([{"expires": datetime(2020, 1, 1)}])
 
 
-def test_without_a_domain_rows_are_of_the_first_address(child):
+def test_default_domain_is_first_listen_address(child):
     listeners = (Endpoint("::1", 5060), Endpoint("127.0.0.1", 5060))
     child.config = with_one(
         with_one(child.config, "node", "domains", ()), "listen", "udp", listeners
@@ -682,7 +675,7 @@ def test_without_a_domain_rows_are_of_the_first_address(child):
     assert default_domain(child) == b"[::1]"
 
 
-def test_rows_are_loaded_that_are_news_and_each_is_deleted_with_its_phone(mirror, child):
+def test_only_newer_rows_are_loaded_and_rows_go_with_their_binding(mirror, child):
     over, table = at(-9, phone(b"sip:over@h")), mirror.table
     over.expires = NOW - 1
     put(mirror, over, key=b"bob"), commit_bindings(table, b"bob", table.snapshot(b"bob")[1], [])
@@ -695,7 +688,7 @@ def test_rows_are_loaded_that_are_news_and_each_is_deleted_with_its_phone(mirror
     assert (contacts(mirror), *counted) == ([], 3, 3)
 
 
-def test_each_refused_row_leaves_the_one_that_it_replaces_and_each_phone_is_told(mirror):
+def test_rejected_row_keeps_previous_row_and_each_is_reported(mirror):
     names = [b"sip:%d@h" % number for number in range(3)]
     put(mirror, *(at(-n, phone(name)) for n, name in enumerate(names)))
     execute(mirror, "UPDATE location SET contact_id = substr(contact, 5, 1)"), mirror.compare()
@@ -709,7 +702,7 @@ def test_each_refused_row_leaves_the_one_that_it_replaces_and_each_phone_is_told
     assert mirror.refused == {mark_of(AOR, version_at(NOW + n)) for n in range(1, 6)}
 
 
-def test_rows_without_a_domain_are_of_the_first_only_where_domains_are_not_used(make_mirror, child):
+def test_rows_without_domain_get_default_only_if_use_domain_is_off(make_mirror, child):
     for use_domain, key in ((True, b"bob"), (False, AOR)):
         child.config = with_one(child.config, "storage", "use_domain", use_domain)
         put(mirror := make_mirror(), at(0, phone(b"sip:a@h")), key=key)
@@ -718,7 +711,7 @@ def test_rows_without_a_domain_are_of_the_first_only_where_domains_are_not_used(
         put(mirror, key=key)
 
 
-def test_who_had_a_row_when_this_node_stopped_and_has_none_now_has_left(mirror, child):
+def test_binding_whose_row_was_deleted_during_downtime_is_removed(mirror, child):
     put(mirror, at(-9, phone(b"sip:a@h")))
     say_farewell([mirror.database], child.config.node.id, [mirror.table])
     execute(mirror, "DELETE FROM location"), mirror.compare()
@@ -726,14 +719,14 @@ def test_who_had_a_row_when_this_node_stopped_and_has_none_now_has_left(mirror, 
 
 
 @pytest.mark.parametrize("change", ["RENAME TO gone", "RENAME COLUMN kv_store TO gone"])
-def test_a_database_whose_table_of_phones_does_not_fit_is_given_up(mirror, change):
+def test_database_with_incompatible_location_table_is_unavailable(mirror, change):
     execute(mirror, f"ALTER TABLE location {change}")
     with pytest.raises(Unavailable, match="no such"):
         mirror.compare()
     assert mirror.database.breaker.failures
 
 
-def test_a_row_that_another_node_has_refreshed_does_not_go_when_ours_runs_out(mirror):
+def test_row_refreshed_by_peer_survives_local_expiry(mirror):
     put(mirror, at(0, phone(b"sip:a@h")))
     ours, theirs = (f"{version_at(NOW + second):016x}" for second in (0, 1))
     execute(mirror, f"UPDATE location SET kv_store = replace(kv_store, '{ours}', '{theirs}')")

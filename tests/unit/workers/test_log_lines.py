@@ -1,4 +1,4 @@
-"""What a line of the log is, whatever a policy or a phone has put into it, and who counts it."""
+"""Tests for log line formatting with untrusted input, and for counting dropped lines."""
 
 from __future__ import annotations
 
@@ -31,7 +31,10 @@ HEAD = {"time": "2026-01-02T03:04:05.000Z", "level": "info", "process": "p[a]", 
 
 
 def said(event: str, /, **fields: object) -> dict[str, object]:
-    """What a JSON line has besides its head; it is one piece in a pipe, and steers nothing."""
+    """Return the fields of a JSON line other than its header.
+
+    Also assert that the line fits one atomic pipe write and has no control characters.
+    """
     line = json_line(WHEN, "info", "p[a][7]", event, fields)
     assert (len(line) <= LINE_BYTES, line.decode()[:-1].isprintable()) == (True, True)
     found = orjson.loads(line)
@@ -39,11 +42,11 @@ def said(event: str, /, **fields: object) -> dict[str, object]:
     return found
 
 
-def test_no_field_takes_the_place_of_the_head():
+def test_fields_cannot_override_header():
     assert said("e", time=3, pid="x") == {"event": "e", "time_": 3, "pid_": "x"}
 
 
-def test_an_object_stays_whole_however_much_is_said():
+def test_oversized_json_line_stays_valid():
     assert said("\x9b" * 5_000, a=1) == {"event": "\x9b" * 256, "a": "1"}
     assert said("\udcff") == {"event": "\\udcff"}
     many = {f"k{number}": "x" * 300 for number in range(500)}
@@ -53,25 +56,25 @@ def test_an_object_stays_whole_however_much_is_said():
 
 
 @pytest.mark.parametrize("event", ["e", "ee"])
-def test_text_is_cut_between_letters(event):
+def test_text_is_truncated_at_character_boundary(event):
     assert text_line(WHEN, "info", "p[7]", event, {"a": "ë" * 3_000}).decode().endswith("ë...\n")
 
 
-def test_values_are_shown_as_they_are_and_steer_nothing():
+def test_values_are_shown_faithfully_with_control_characters_escaped():
     fields = {"a": "x\\n", "b": memoryview(b"y"), "c": -(2**53), "d": 2**53 - 1, "e": True}
     line = text_line(WHEN, "info", "p[7]", "a\nb", fields)
     assert line.endswith(rb" a\nb a=x\\n b=y c=-9007199254740992 d=9007199254740991 e=True" + b"\n")
     assert said("\x7f", **fields) == {**fields, "event": "\x7f", "b": "y", "c": str(-(2**53))}
 
 
-def test_a_quote_opens_no_value_and_a_fraction_stays_a_number():
+def test_quote_is_escaped_and_float_stays_a_number():
     fields = {"a": '"x', "b": bytearray(b"y"), "c": 0.25}
     assert text_line(WHEN, "info", "p[7]", "e", fields).endswith(b' a="\\"x" b=y c=0.25\n')
     assert said("e", **fields) == {**fields, "event": "e", "b": "y"}
 
 
 @pytest.mark.parametrize("render", [text_line, json_line])
-def test_a_line_is_cut_only_where_a_pipe_might_tear_it(render):
+def test_line_is_truncated_only_above_atomic_pipe_write_size(render):
     def line(letters: int) -> bytes:
         return render(WHEN, "info", "p[7]", "e", {"a": "x" * letters})
 
@@ -80,14 +83,14 @@ def test_a_line_is_cut_only_where_a_pipe_might_tear_it(render):
     assert len(line(room + 1)) <= LINE_BYTES
 
 
-def test_what_was_held_back_is_told_once():
+def test_suppressed_count_is_reported_once():
     limit = RateLimit()
     for _ in range(BURST + 3):
         limit.admit("x", 0.0)
     assert [limit.admit("x", n * PERIOD_S) for n in (1, 2)] == [3, 0]
 
 
-def test_a_callback_that_fails_is_told_by_its_error_and_a_lost_line_is_counted(log, lines):
+def test_failed_callback_is_logged_and_lost_line_is_counted(log, lines):
     log.callback_failed(None, {"message": "in a task", "exception": KeyError(3)})
     log.callback_failed(None, {"message": "late"})
     assert [line.split()[-1] for line in lines] == ["reason=KeyError(3)", "reason='late'"]
@@ -96,16 +99,16 @@ def test_a_callback_that_fails_is_told_by_its_error_and_a_lost_line_is_counted(l
     assert lost.dropped == 1
 
 
-def test_the_next_program_finds_each_process_at_its_level():
+def test_per_process_log_levels_survive_upgrade():
     page = LogLevels("error")
     page.set_level(4, row=0)
     heir = LogLevels(fd=page.fd)
     assert [heir.level(row) for row in range(ROWS)] == [4] + [-1] * (ROWS - 1)
     assert not os.get_inheritable(page.fd), "what a policy starts does not get it"
-    os.close(page.fd), os.close(heir.fd)  # each has its own
+    os.close(page.fd), os.close(heir.fd)  # each has its own descriptor
 
 
-def test_all_lines_that_have_gathered_are_read_at_once_and_by_no_other_program():
+def test_log_pipe_is_read_in_bulk_and_not_inherited():
     pipe, line = LogPipe(), b"x" * (LINE_BYTES - 1) + b"\n"
     assert (pipe.write(line), pipe.write(line), pipe.read()) == (True, True, 2 * line)
     assert not any(map(os.get_inheritable, pipe.ends))
@@ -113,7 +116,7 @@ def test_all_lines_that_have_gathered_are_read_at_once_and_by_no_other_program()
 
 
 def sink_at(fd: int, lines: bytes = b"one\ntwo\n") -> LogSink:
-    """One that has found this as stderr."""
+    """Return a sink that was created with `fd` as stderr and has written `lines`."""
     kept = os.dup(2)
     try:
         os.dup2(fd, 2)
@@ -124,14 +127,14 @@ def sink_at(fd: int, lines: bytes = b"one\ntwo\n") -> LogSink:
     return sink
 
 
-def test_stderr_that_is_a_file_is_written_on_where_it_stands(tmp_path):
+def test_stderr_file_is_written_at_its_current_offset(tmp_path):
     with (tmp_path / "log").open("wb", buffering=0) as file:
         file.write(b"earlier\n")
         sink_at(file.fileno())
     assert (tmp_path / "log").read_bytes() == b"earlier\none\ntwo\n"
 
 
-def test_each_line_that_nobody_gets_is_counted():
+def test_each_undelivered_line_is_counted():
     journal, ours = socket.socketpair()
     journal.close()
     with ours:
@@ -143,25 +146,25 @@ def test_each_line_that_nobody_gets_is_counted():
     assert (full.dropped, len(full.backlog)) == (3, BACKLOG_BYTES)
 
 
-def test_the_old_file_goes_on_where_no_new_one_can_be_made(tmp_path):
+def test_old_file_is_kept_if_reopen_fails(tmp_path):
     sink = LogSink(file := tmp_path / "log")
     file.rename(tmp_path / "old"), file.mkdir()
     assert (sink.reopen(), sink.write(b"one\n")) == (f"{file}: Is a directory", True)
     assert (tmp_path / "old").read_bytes() == b"one\n"
 
 
-def test_renamed_files_are_found_by_their_age_whatever_they_are_called(tmp_path):
+def test_rotated_files_are_ordered_by_age_not_name(tmp_path):
     names = ["log.3", "log.2", "log-20260102", "log.1", "log"]
     for age, name in enumerate(names):
         (tmp_path / name).touch(), os.utime(tmp_path / name, (age, age))
     (tmp_path / "log.d").mkdir()
     assert [each.name for each in latest_files(tmp_path / "log")] == names[1:]
-    for name in names:  # as a copy leaves them
+    for name in names:  # equal times, as after copying
         os.utime(tmp_path / name, (1, 1))
     assert [each.name for each in latest_files(tmp_path / "log")] == [*sorted(names)[2:], "log"]
 
 
-def test_a_line_says_when_and_who_whatever_other_causes_flood_the_log(log, lines, tokyo):
+def test_line_has_time_and_process_despite_flood_of_other_events(log, lines, tokyo):
     began = datetime.now(UTC).replace(microsecond=0)
     for event in ["again"] * BURST + ["other"]:
         log.info(event)

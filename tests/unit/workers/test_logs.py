@@ -1,4 +1,4 @@
-"""Log lines: their shape, their limit per cause, and that nobody waits for them."""
+"""Tests for logging: line format, rate limit per event, and non-blocking output."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ def log(lines: list[bytes], *, level: str = "info", json: bool = False) -> Log:
 
 
 @pytest.mark.parametrize("error", [OSError(5, "I/O"), MemoryError()])
-def test_nobody_fails_because_he_cannot_say_what_he_does(error):
+def test_write_error_drops_line_without_raising(error):
     def write(line: bytes) -> bool:
         raise error
 
@@ -58,7 +58,7 @@ def test_nobody_fails_because_he_cannot_say_what_he_does(error):
     assert said.dropped == 1
 
 
-def test_text():
+def test_text_line_format():
     fields: dict[str, object] = {"a": "b=1", "b": b"x y\r\n", "c": 'say "no"', "d": "", "e": 1234.5}
     line = text_line(WHEN, "info", "control[7]", "it happened", fields)
     assert line == (
@@ -67,7 +67,7 @@ def test_text():
     )
 
 
-def test_json():
+def test_json_line_format():
     line = json_line(WHEN, "info", "control[7]", "it happened", {"a": 1, "b": b"\xffx"})
     assert orjson.loads(line) == {
         "time": "2026-01-02T03:04:05.678Z",
@@ -87,7 +87,7 @@ def test_json():
         st.one_of(st.text(), st.binary(), st.integers(), st.floats(), st.none(), st.booleans()),
     ),
 )
-def test_always_one_short_line(render, fields):
+def test_any_fields_give_one_line_of_limited_length(render, fields):
     line: bytes = render(WHEN, "info", "p[1]", "event", fields)  # type: ignore[operator]
     assert line.endswith(b"\n")
     assert len(line.splitlines()) == 1
@@ -105,7 +105,7 @@ def test_long_values_are_cut(render):
         assert line.endswith(b'"long":"%b","short":"y"}\n' % (b"x" * 256))
 
 
-def test_levels():
+def test_messages_below_level_are_dropped():
     lines: list[bytes] = []
     quiet = log(lines, level="warning")
     quiet.debug("a")
@@ -117,7 +117,7 @@ def test_levels():
     assert not quiet.enabled("info")
 
 
-def test_one_page_sets_the_level_of_all():
+def test_shared_page_sets_level_of_all_processes():
     page = LogLevels("error")
     first = Log(LogStyle("a", 1, False), page, lambda line: True)
     second = Log(LogStyle("b", 2, False), page, lambda line: True)
@@ -128,7 +128,7 @@ def test_one_page_sets_the_level_of_all():
     assert page.level(1) == 3
 
 
-def test_a_cause_is_limited_and_the_next_line_says_how_much():
+def test_event_is_rate_limited_and_suppressed_count_returned():
     limit = RateLimit()
     given = [limit.admit("x", n / 100) for n in range(BURST + 30)]
     assert given == [0] * BURST + [-1] * 30
@@ -137,7 +137,7 @@ def test_a_cause_is_limited_and_the_next_line_says_how_much():
     assert [limit.admit("x", PERIOD_S + 0.2) for _ in range(BURST)] == [0] * (BURST - 1) + [-1]
 
 
-def test_the_next_line_says_how_many_were_held_back(monkeypatch):
+def test_next_line_reports_suppressed_count(monkeypatch):
     lines, now = [], [0.0]
     said = log(lines)
     monkeypatch.setattr(logs, "time", SimpleNamespace(monotonic=lambda: now[0]))
@@ -149,14 +149,14 @@ def test_the_next_line_says_how_many_were_held_back(monkeypatch):
     assert lines[-1].endswith(b" again suppressed=3\n")
 
 
-def test_causes_are_bounded():
+def test_rate_limiter_tracks_limited_number_of_events():
     limit = RateLimit()
     for number in range(logs.CAUSES * 3):
         limit.admit(str(number), 0.0)
     assert len(limit._causes) <= logs.CAUSES
 
 
-def test_a_full_pipe_costs_the_line_only():
+def test_full_pipe_only_drops_lines():
     pipe = LogPipe()
     talker = Log(LogStyle("a", 1, False), LogLevels(), pipe.write)
     for number in range(2_000):
@@ -169,7 +169,7 @@ def test_a_full_pipe_costs_the_line_only():
 
 
 @pytest.mark.parametrize("kind", ["pipe", "socket"])  # the latter is systemd's journal
-def test_a_sink_never_waits_and_bounds_what_it_holds(kind):
+def test_sink_never_blocks_and_limits_its_backlog(kind):
     reader, writer = os.pipe() if kind == "pipe" else [s.detach() for s in socket.socketpair()]
     os.set_blocking(reader, False)
     kept = os.dup(2)
@@ -201,7 +201,7 @@ def test_a_sink_never_waits_and_bounds_what_it_holds(kind):
         (errno.EPIPE, b"two\n"),
     ],
 )
-def test_what_a_full_disk_does_not_take_waits_for_room(tmp_path, monkeypatch, number, lines):
+def test_lines_are_buffered_while_disk_is_full(tmp_path, monkeypatch, number, lines):
     sink = LogSink(tmp_path / "log")
 
     def refuse(fd: int, data: bytes) -> int:
@@ -232,7 +232,7 @@ def test_a_file_is_appended_to(tmp_path):
     assert LogSink(None).reopen() == "", "stderr stays"
 
 
-def test_events_that_find_no_room_are_counted():
+def test_events_lost_to_full_queue_are_counted():
     ring, lost = Inbox.create(None, 4_096), []
     ours = log([])
     ours.keep_by(ring, lambda: lost.append(1))
@@ -241,14 +241,14 @@ def test_events_that_find_no_room_are_counted():
     assert len(lost) == 100 - len(ring.pop(100)) > 0
 
 
-# -- The file of call detail records: appended, reopened, mended ----------------------------------
+# -- CDR file: appending, rotation and repair -----------------------------------------------------
 
 
 def detail(number: int) -> dict[str, object]:
     return {"did": f"1.1.{number}", "reason": "Downstream BYE\x9b2J"}
 
 
-def test_a_line_for_each_call(tmp_path):
+def test_cdr_file_has_one_line_per_call(tmp_path):
     file = CdrFile(tmp_path / "cdr.jsonl")
     assert file.append([detail(1), detail(2)])
     lines = file.path.read_text().splitlines()
@@ -258,7 +258,7 @@ def test_a_line_for_each_call(tmp_path):
     assert not file.has("1.1.3")
 
 
-def test_a_renamed_file_is_let_go(tmp_path):
+def test_rotated_cdr_file_is_closed(tmp_path):
     file = CdrFile(tmp_path / "cdr.jsonl")
     file.append([detail(1)])
     file.path.rename(tmp_path / "cdr.jsonl.1")
@@ -274,7 +274,7 @@ def test_a_renamed_file_is_let_go(tmp_path):
     assert dids_at_end(file.path) == ["1.1.3"]
 
 
-def test_the_next_process_knows_what_was_written_last(tmp_path):
+def test_next_process_knows_most_recently_written_cdrs(tmp_path):
     for number in range(6):
         CdrFile(tmp_path / "cdr.jsonl").append([detail(number)])
         (tmp_path / "cdr.jsonl").rename(tmp_path / f"cdr.jsonl.{number}")
@@ -286,7 +286,7 @@ def test_the_next_process_knows_what_was_written_last(tmp_path):
     assert [number for number in range(7) if heir.has(f"1.1.{number}")] == [3, 4, 5, 6]
 
 
-def test_a_copy_that_root_has_left_beside_it_stops_no_record(tmp_path, monkeypatch):
+def test_unreadable_backup_file_does_not_block_cdrs(tmp_path, monkeypatch):
     (tmp_path / "cdr.jsonl.bak").touch(0)
     tmp_path.chmod(0o777)
     monkeypatch.chdir(tmp_path)
@@ -294,7 +294,7 @@ def test_a_copy_that_root_has_left_beside_it_stops_no_record(tmp_path, monkeypat
         assert CdrFile(Path("cdr.jsonl")).append([detail(1)])
 
 
-def test_a_torn_line_is_taken_away(tmp_path):
+def test_partial_last_line_is_removed(tmp_path):
     path = tmp_path / "cdr.jsonl"
     path.write_bytes(orjson.dumps(detail(1)) + b'\n{"did":"1.1.2","rea')
     assert CdrFile(path).append([detail(2)])
@@ -309,20 +309,20 @@ def test_a_torn_line_is_taken_away(tmp_path):
     assert path.read_bytes() == plain_json(orjson.dumps(detail(3))) + b"\n"
 
 
-def test_lines_that_are_none_are_passed_over(tmp_path):
+def test_malformed_cdr_lines_are_skipped(tmp_path):
     path = tmp_path / "cdr.jsonl"
     path.write_bytes(b'half a line"}\n\n[1]\n{"no": 1}\n' + orjson.dumps(detail(1)) + b"\n")
     assert dids_at_end(path) == ["1.1.1"]
 
 
-def test_a_write_that_does_not_fit_leaves_nothing(tmp_path):
+def test_cdr_write_to_full_disk_fails_cleanly(tmp_path):
     file = CdrFile(Path("/dev/full"))
     assert not file.append([detail(1)])
     assert file.failure == "No space left on device"
     assert not file.has("1.1.1")
 
 
-def test_a_line_of_which_only_a_part_fits_is_written_whole_later(tmp_path):
+def test_partially_written_cdr_is_rolled_back_and_retried(tmp_path):
     file, before = CdrFile(tmp_path / "cdr.jsonl"), resource.getrlimit(resource.RLIMIT_FSIZE)
     assert file.append([detail(1)])
     whole = file.path.read_bytes()
@@ -337,14 +337,14 @@ def test_a_line_of_which_only_a_part_fits_is_written_whole_later(tmp_path):
     assert file.failure == ""
 
 
-def test_what_is_remembered_is_bounded(tmp_path):
+def test_number_of_remembered_dialog_ids_is_limited(tmp_path):
     file = CdrFile(tmp_path / "cdr.jsonl")
     file.append([detail(number) for number in range(dialogs.REMEMBERED + 5)])
     assert not file.has("1.1.4")
     assert file.has("1.1.5")
 
 
-def test_no_stranger_gives_commands_or_reads_who_calls_whom(tmp_path):
+def test_control_socket_cdr_and_log_files_are_not_world_accessible(tmp_path):
     before = os.umask(0)  # as some service managers start their programs
     try:
         listener = _listen(tmp_path)

@@ -1,4 +1,4 @@
-"""The process that asks web servers: how much at a time, how large, and which failures it tells."""
+"""Tests for the HTTP lookups process: concurrency limits, size limits and failure reports."""
 
 from __future__ import annotations
 
@@ -39,7 +39,10 @@ Play = Callable[[Ask], list[tuple[int, int, int]]]
 
 @pytest.fixture
 def play(child: Any) -> Play:
-    """Number, status and failure of what a worker is told; /N answers with N bytes, /0 late."""
+    """Return a scenario runner that gives (number, status, failure) for each worker result.
+
+    The test server responds to /N with N bytes, and to /0 too late.
+    """
 
     pushes = []
 
@@ -55,7 +58,7 @@ def play(child: Any) -> Play:
             await (answer := web.StreamResponse()).prepare(request)
             for _ in range(2):
                 await answer.write(bytes(151))
-                for _ in range(9):  # turns of the loop, in which it is read
+                for _ in range(9):  # loop iterations in which the client reads it
                     await asyncio.sleep(0)
             return answer
         if request.path == "/posted":
@@ -93,7 +96,7 @@ def play(child: Any) -> Play:
     return played
 
 
-def test_pushes_and_look_ups_have_room_of_their_own(play):
+def test_pushes_and_lookups_have_separate_concurrency_limits(play):
     async def ask(asker: Asker, url: str) -> None:
         began = time.monotonic()
         for number in range(1, 5):
@@ -109,19 +112,19 @@ def test_pushes_and_look_ups_have_room_of_their_own(play):
     assert sorted(told[3:]) == [(number, 0, TOO_LATE) for number in (1, 2, 11, 12, 13)]
 
 
-def test_events_that_nobody_can_send_any_more_end_the_process(child, tmp_path):
-    """Another one takes its place."""
+def test_webhook_sender_failure_ends_process(child, tmp_path):
+    """The supervisor then restarts it."""
     (tmp_path / "file").touch()
     no_folder = child.config.node.model_copy(update={"runtime_dir": tmp_path / "file"})
     settings = {"webhook": WebhookSettings(url="http://127.0.0.1:9/"), "node": no_folder}
     child.config = child.config.model_copy(update=settings)
     mailbox = Mailbox.open(4_096)
-    child.stop_fd = child.parent_fd = mailbox.eventfd  # nobody stops it
+    child.stop_fd = child.parent_fd = mailbox.eventfd  # never signalled
     with pytest.raises(NotADirectoryError):
         asyncio.run(asyncio.wait_for(Asker(child, mailbox).serve(), 9))
 
 
-def test_it_rests_until_a_worker_asks(play):
+def test_process_sleeps_until_worker_sends_request(play):
     async def ask(asker: Asker, url: str) -> None:
         asker.take()
         assert asker.mailbox.put(HttpQuestion(1, 1, 30_000, f"{url}5").encode())
@@ -133,8 +136,8 @@ def test_it_rests_until_a_worker_asks(play):
     assert play(ask) == [(1, 200, ANSWERED)]
 
 
-def test_it_lives_unpacks_nothing_and_ends_without_waiting_for_a_web_server(play, monkeypatch):
-    """What is packed may be of any size."""
+def test_process_beats_does_not_decompress_and_stops_without_waiting(play, monkeypatch):
+    """A compressed body could expand to any size."""
     beats = []
     monkeypatch.setattr(Child, "beat", lambda _: beats.append(1))
     monkeypatch.setattr("workers.lookups.process.TURN_S", 0.001)
@@ -159,7 +162,7 @@ def test_it_lives_unpacks_nothing_and_ends_without_waiting_for_a_web_server(play
     assert play(ask) == [(1, 200, ANSWERED)]
 
 
-def test_a_worker_that_is_busy_gets_its_answers_later(play):
+def test_results_for_busy_worker_are_delivered_later(play):
     sent = []
 
     async def ask(asker: Asker, url: str) -> None:
@@ -176,10 +179,10 @@ def test_a_worker_that_is_busy_gets_its_answers_later(play):
     assert play(ask) == [(len(sent) - 1, 200, ANSWERED)]
 
 
-def test_what_a_worker_hears_of_a_question(play, lines):
-    """Nobody is sent on to what only this machine reaches."""
+def test_worker_receives_status_and_failure_of_each_lookup(play, lines):
+    """Redirects are not followed, because they could point at hosts only this machine reaches."""
     questions = {
-        ("300", None): (200, ANSWERED),  # bytes, as many as the settings allow
+        ("300", None): (200, ANSWERED),  # the maximum size in bytes that the settings allow
         ("301", None): (0, TOO_LARGE),
         ("pieces", None): (0, TOO_LARGE),
         ("away", None): (302, ANSWERED),
@@ -203,8 +206,8 @@ def test_what_a_worker_hears_of_a_question(play, lines):
     assert "look-up failed host=127.0.0.1 error=ValueError" in lines[-1]
 
 
-def test_what_comes_of_a_push(play):
-    """One is sent again if the service has just closed its connection."""
+def test_push_response_status_is_mapped_for_worker(play):
+    """A push is resent if the service has just closed its connection."""
     answers = {"push": 200, "push-410": 410, "push-404-UNREGISTERED": 410, "push-404": 404}
 
     async def ask(asker: Asker, url: str) -> None:
@@ -216,13 +219,13 @@ def test_what_comes_of_a_push(play):
     assert [status for _, status, _ in play(ask)] == list(answers.values())
 
 
-def test_each_service_that_fails_is_named_once_a_minute(play, lines):
+def test_each_failing_push_service_is_logged_once_a_minute(play, lines):
     told = []
 
     async def ask(asker: Asker, url: str) -> None:
         for provider, status, later_s in (
-            ("fcm", 410, 0.0),  # an old token
-            ("apns", 405, 0.0),  # one that is for calls alone
+            ("fcm", 410, 0.0),  # an expired token
+            ("apns", 405, 0.0),  # a token that is valid for calls only
             ("fcm", 204, 0.0),
             ("fcm", 500, 0.0),
             ("fcm", 500, ALARM_S - 20),

@@ -1,4 +1,4 @@
-"""An operator takes media engines out of use and back; calls that they have go on."""
+"""Tests for disabling and enabling media relays; their existing calls continue."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def config(config: Config) -> Config:
     return config.model_copy(update={"media": media})
 
 
-def test_an_engine_is_switched_off_for_all_workers(child, tmp_path: Path):
+def test_media_relay_is_disabled_for_all_workers(child, tmp_path: Path):
     (tmp_path / "w").mkdir()
     worker = World(tmp_path / "w").worker
     follower = EngineFollower(child, worker, EngineSockets(lambda *_: None))
@@ -76,19 +76,19 @@ def test_an_engine_is_switched_off_for_all_workers(child, tmp_path: Path):
 
 
 @pytest.mark.parametrize("of_set", [[], ["3"]])
-def test_what_an_operator_says_of_an_engine_is_newer_than_what_nodes_knew(child, of_set):
+def test_rtpengine_enable_gets_current_version(child, of_set):
     began_ms = wall_ms()
     assert Commands(child).call("rtpengine_enable", ["192.0.2.7:2223", "0", *of_set]) == "OK"
     (fact,) = Destinations(child.tables.destinations, 2, HybridClock()).all(WANTED)
     assert fact.at_ms >= began_ms
 
 
-def test_workers_follow_what_another_node_was_told_and_ask_who_is_silent(child, tmp_path: Path):
+def test_workers_apply_peer_commands_and_ping_unresponsive_relays(child, tmp_path: Path):
     (tmp_path / "w").mkdir()
     worker, sent = World(tmp_path / "w").worker, []
     sockets: Any = SimpleNamespace(send=lambda engine, datagram: sent.append(datagram))
     sets = engine_sets(MediaSettings(rtpengine=("192.0.2.7", "3 == 192.0.2.8")), {})
-    for _ in range(2):  # as two workers that had one pid
+    for _ in range(2):  # like two workers with the same PID
         follower = EngineFollower(child, worker, sockets)
         follower.use(sets, "")
         worker.features[Anchoring].engines.note("192.0.2.8:2223", True)
@@ -105,7 +105,7 @@ def test_workers_follow_what_another_node_was_told_and_ask_who_is_silent(child, 
     )
 
 
-def test_engines_of_the_table_join_those_of_the_file():
+def test_relays_from_table_are_added_to_configured_ones():
     media = MediaSettings(rtpengine=("192.0.2.7",), table="rtpengine")
     read = {"engines": ["192.0.2.8:2223=2", "192.0.2.7:2223=9", "1 == 192.0.2.7:2223"]}
     found = engine_sets(media, read)
@@ -118,12 +118,12 @@ def test_engines_of_the_table_join_those_of_the_file():
     assert [each.uri for each in without[0]] == ["192.0.2.7:2223"], "the table is used no more"
 
 
-def test_engines_without_room_in_the_table_cost_the_others_nothing():
+def test_relays_that_overflow_table_do_not_affect_others():
     sets = engine_sets(MediaSettings(rtpengine=tuple(f"192.0.2.{n}" for n in range(1, 40))), {})
     assert 0 < len(gateways_in(sets, GatewayTable.create(None, 16))[0]) < 39
 
 
-def test_an_engine_is_heard_by_the_socket_that_has_asked_it():
+def test_relay_response_is_received_on_sending_socket():
     heard, failed, watched = [], [], []
 
     def received(datagram: bytes) -> None:
@@ -145,7 +145,7 @@ def test_an_engine_is_heard_by_the_socket_that_has_asked_it():
             engine.sendto(answer, asked[0][1])
         ((fd, reads, writes),) = watched
         sockets.receive(fd, media, core)
-        engine.connect(engine.getsockname())  # as if nobody was there any more
+        engine.connect(engine.getsockname())  # as if the relay had stopped
         for _ in range(3):
             sockets.send(f"127.0.0.1:{engine.getsockname()[1]}", b"three")
         sockets.receive(fd, media, core)

@@ -1,4 +1,4 @@
-"""A worker's share of the pings, beside others that come and go."""
+"""Tests for how NAT keepalive pings are divided among workers that come and go."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ REGISTER = (
 
 
 class Office:
-    """Phones behind one NAT, and the two workers of `child`, this one in place 0."""
+    """Phones behind one NAT and the pinger of worker 0 of two."""
 
     def __init__(self, child: Child, world: World) -> None:
         child.index, child.slot = 0, 3
@@ -45,7 +45,7 @@ class Office:
         self.pinger = NatPinger(child, world.worker, loop)
 
     def pinged(self, seconds: int = INTERVAL) -> int:
-        """How many pings go out."""
+        """Advance time by `seconds` and return the number of pings sent."""
         found = []
         for _ in range(5 * seconds):
             self.world.now += 0.2
@@ -63,13 +63,13 @@ def office(child: Child, tmp_path_factory: pytest.TempPathFactory) -> Office:
     return Office(child, World(tmp_path_factory.mktemp("world")))
 
 
-def test_it_pings_its_share_until_it_has_handed_over(office):
+def test_worker_pings_its_share_until_it_has_handed_over(office):
     places = office.child.tables.places
     office.pinged()
     assert 0 < office.pinged() < PHONES
     places.order(1, WorkerCommand.GONE)
     places.announce()
-    office.pinged()  # in which phones of the other one may be asked twice
+    office.pinged()  # in this round the other worker's phones may be pinged twice
     assert office.pinged() == PHONES
     places.order(0, WorkerCommand.GONE)
     places.announce()
@@ -84,7 +84,7 @@ def test_two_workers_ping_each_phone_once_between_them(office):
     assert (sum(found), 0 in found) == (PHONES, False)
 
 
-def test_who_is_alone_in_a_later_place_pings_all_by_the_listeners_and_rules_of_now(office):
+def test_sole_worker_pings_all_phones_with_current_listeners_and_rules(office):
     tables, worker, office.child.index = office.child.tables, office.world.worker, 1
     tables.places.order(0, WorkerCommand.GONE)
     tables.places.announce(), tables.shards.spread([1])
@@ -96,17 +96,17 @@ def test_who_is_alone_in_a_later_place_pings_all_by_the_listeners_and_rules_of_n
     assert office.pinger.pings.editor.rules is worker.registrar.rules
 
 
-def test_an_answer_by_a_connection_is_no_reply_that_is_dropped(office):
+def test_ping_response_over_connection_is_not_counted_as_dropped(office):
     office.pinged(2 * INTERVAL)
     assert office.world.deliver(office.answers[0], address("198.51.100.7:5060")) == []
     assert [office.world.count(f"core:{what}_replies") for what in ("rcv", "drop")] == [1, 0]
 
 
-def test_who_has_no_calls_any_more_pings_nobody(office):
-    """Nor does who has no listener by the name that phones are known under."""
+def test_worker_without_shards_sends_no_pings(office):
+    """Neither does a worker that lacks the listener on which the phones registered."""
     assert office.pinged(2 * INTERVAL)
     worker, identity = office.world.worker, office.world.worker.identity
-    worker.identity = Identity([address("192.0.2.200:5060")], ())  # as a reload makes it
+    worker.identity = Identity([address("192.0.2.200:5060")], ())  # as after a reload
     assert office.pinged() == 0
     worker.identity = identity
     office.child.tables.shards.spread([1])
@@ -114,7 +114,7 @@ def test_who_has_no_calls_any_more_pings_nobody(office):
 
 
 @pytest.mark.parametrize(("interval", "rounds"), [(15, 4), (60, 1), (0, 0)])
-def test_the_file_says_how_often(office, interval, rounds):
+def test_ping_interval_follows_settings(office, interval, rounds):
     office.child.config = with_one(office.child.config, "nat", "ping", interval)
     office.child.tables.places.order(1, WorkerCommand.GONE)
     office.child.tables.places.announce()
@@ -124,7 +124,7 @@ def test_the_file_says_how_often(office, interval, rounds):
 
 
 @pytest.mark.parametrize(("anycast", "named"), [(False, b""), (True, b";node=17")])
-def test_nodes_of_one_address_know_their_own_pings(office, anycast, named):
+def test_anycast_nodes_mark_their_pings(office, anycast, named):
     cluster = office.child.config.cluster.model_copy(update={"anycast": anycast})
     config = with_one(office.child.config, "node", "id", 17)
     office.child.config = config.model_copy(update={"cluster": cluster})
@@ -134,7 +134,7 @@ def test_nodes_of_one_address_know_their_own_pings(office, anycast, named):
     assert (office.pinger.pings.node, b";node=17" in via) == (named, anycast)
 
 
-def test_an_answer_that_is_not_ours_is_told_to_the_others(office):
+def test_response_to_other_workers_ping_is_forwarded(office):
     assert office.pinged(2 * INTERVAL) == office.world.count("sipherd:nat_pings")
     office.dispatch.pongs = [*office.pongs[-3:], 481 << 32 | 7]
     office.pinged(1)
@@ -150,16 +150,16 @@ def test_an_answer_that_is_not_ours_is_told_to_the_others(office):
     assert array("I", b"".join(told)).tolist() == list(range(1 << 20, (1 << 20) + TOLD + 9))
 
 
-def test_an_answer_that_another_worker_got_is_noted(office):
+def test_ping_response_received_by_other_worker_is_recorded(office):
     assert office.pinged(2 * INTERVAL)
     one, other = [each & 0xFFFFFFFF for each in office.pongs[-2:]]
     office.world.worker.internal_messages[InternalMessage.PONGS](array("I", [one]).tobytes())
     assert office.pinger.pings.hear([one, other], office.world.worker.wall_ms) == [one]
 
 
-def test_who_traces_sees_the_answers_as_well(office):
+def test_tracing_also_sees_ping_responses(office):
     office.pinged(1)
     assert office.dispatch.pongs == []
-    office.traffic.tap = Tap.__new__(Tap)  # it copies nothing here
+    office.traffic.tap = Tap.__new__(Tap)  # a tap that copies nothing
     office.pinged(1)
     assert office.dispatch.pongs is None

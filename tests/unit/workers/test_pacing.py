@@ -1,4 +1,4 @@
-"""When the clusterer looks at what changed, and when it sleeps instead."""
+"""Tests for the clusterer's pacing: when it polls for changes and when it sleeps."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from workers.clusterer.process import (
 
 
 def looks(pacing: Pacing, asked: list[int]) -> list[int]:
-    """When it looks if it is asked to at these moments, one after the other."""
+    """Return the times at which polls run when they are requested at the times in `asked`."""
     found: list[int] = []
     for moment in asked:
         now = max(moment, pacing.free_at, found[-1] if found else 0)
@@ -34,7 +34,7 @@ def looks(pacing: Pacing, asked: list[int]) -> list[int]:
     return found
 
 
-def test_after_quiet_some_are_at_once_and_then_one_each_millisecond():
+def test_idle_period_allows_burst_then_one_poll_per_millisecond():
     found = looks(Pacing(), [1_000] * 10)
     saved = SPARED_MS // TICK_MS + 1
     assert found[:saved] == [1_000] * saved
@@ -42,14 +42,14 @@ def test_after_quiet_some_are_at_once_and_then_one_each_millisecond():
 
 
 @given(st.lists(st.integers(1, 60), min_size=1, max_size=80).map(sorted))
-def test_there_are_never_more_than_were_saved_up_and_one_each_millisecond(asked):
+def test_polls_never_exceed_burst_plus_one_per_millisecond(asked):
     found = looks(Pacing(), asked)
     for begin, first in enumerate(found):
         for count, last in enumerate(found[begin:], 1):
             assert count <= (last - first + SPARED_MS) // TICK_MS + 1
 
 
-def test_many_looks_before_their_time_put_off_the_next_no_further():
+def test_early_polls_do_not_postpone_next_poll_further():
     pacing = Pacing()
     for _ in range(1_000):
         pacing.looked(5_000)
@@ -57,7 +57,7 @@ def test_many_looks_before_their_time_put_off_the_next_no_further():
 
 
 @pytest.mark.parametrize("why", ["", "database", "bus", "history", "cluster", "log", "records"])
-def test_it_looks_often_at_what_cannot_wake_it(why):
+def test_clusterer_polls_often_for_sources_without_wakeup(why):
     config = SimpleNamespace(cluster=SimpleNamespace(from_database=why == "database"))
     calm = SimpleNamespace(is_calm=True, wire=SimpleNamespace(events=[]))
     wire = SimpleNamespace(events=["node up"] * (why == "log"))
@@ -73,8 +73,8 @@ def test_it_looks_often_at_what_cannot_wake_it(why):
 
 
 @pytest.mark.parametrize(("waiting", "taken"), [(0, 0), (8, 8), (20, 20), (999, 32)])
-def test_it_takes_frames_until_there_are_none_or_beats_are_due(waiting, taken, monkeypatch):
-    """Eight of them take 5 ms."""
+def test_frames_are_read_until_none_remain_or_heartbeats_are_due(waiting, taken, monkeypatch):
+    """Reading eight frames takes 5 ms."""
     frames, clock = iter([bytes(44)] * waiting), iter(range(1_005, 9_000, 5))
     monkeypatch.setattr("workers.clusterer.process.monotonic_ms", lambda: next(clock))
     bus = SimpleNamespace(receive=lambda limit, _: [*islice(frames, limit)], tallies=Counter())
@@ -83,7 +83,7 @@ def test_it_takes_frames_until_there_are_none_or_beats_are_due(waiting, taken, m
     assert (came, bus.tallies["bad_frames"]) == (taken > 0, taken)
 
 
-def test_it_naps_after_a_turn_with_much_to_do():
+def test_clusterer_naps_after_busy_iteration():
     pacing = Pacing()
     assert pacing.nap(MANY - 1, MANY - 1, 1_000_000) == 0
     assert pacing.nap(2 * MANY - 1, MANY, 3_000_000) == 2 * NAPS_PER_TURN
@@ -91,7 +91,7 @@ def test_it_naps_after_a_turn_with_much_to_do():
     assert pacing.nap(2 * MANY, 2 * MANY, 4_000_000) == 0
 
 
-def test_it_knows_after_which_turn_others_should_have_the_processor():
+def test_long_iteration_is_detected_for_yielding_cpu():
     pacing = Pacing()
     found = []
     for used_ns in (LONG_NS - 1, 2 * LONG_NS - 1, 2 * LONG_NS):
@@ -100,7 +100,7 @@ def test_it_knows_after_which_turn_others_should_have_the_processor():
     assert found == [False, True, False]
 
 
-def test_a_nap_has_bounds():
+def test_nap_duration_is_limited():
     pacing = Pacing()
     assert pacing.nap(MANY, 0, 90_000_000) == LONGEST_NAP_MS
     assert pacing.nap(2 * MANY, 0, 90_001_000) == NAP_TAKING_MS

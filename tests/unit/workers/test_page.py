@@ -1,4 +1,4 @@
-"""What the status page says, of a past that is given."""
+"""Tests for what the status page shows for a given event history."""
 
 from __future__ import annotations
 
@@ -60,13 +60,13 @@ def page(child, **fields: str) -> str:
 
 
 def page_by(child, about: str = "", **results: object) -> str:
-    """The page where commands give these results."""
+    """Render the status page with commands stubbed to return `results`."""
     commands = SimpleNamespace(call=lambda name, _: results.get(name, {}))
     return Page(child, commands, Health(HealthStatus.SERVING, "")).render({"q": about}).decode()
 
 
 def words(text: str) -> str:
-    """What is read of it."""
+    """Return the visible text of an HTML page."""
     return " ".join(unescape(re.sub(r"<[^>]+>", " ", text.partition("<body>")[2])).split())
 
 
@@ -92,7 +92,7 @@ def words(text: str) -> str:
         ("555100", "alice555100@x", False),
     ],
 )
-def test_a_number_is_found_as_people_write_it(written, name, meant):
+def test_number_matches_in_common_notations(written, name, meant):
     digits = digits_of(written)
     assert digits
     assert is_meant(name.encode(), digits) == meant
@@ -101,11 +101,11 @@ def test_a_number_is_found_as_people_write_it(written, name, meant):
 @pytest.mark.parametrize(
     "written", ["192.0.2.1", "alice", "12", "2001:db8::1", "c1@x", "555100@x", ""]
 )
-def test_what_is_no_number(written):
+def test_non_numbers_have_no_digits(written):
     assert digits_of(written) == ""
 
 
-def test_a_phone_is_found_by_any_way_to_write_its_number(child, keeper):
+def test_phone_is_found_by_any_notation_of_its_number(child, keeper):
     keeper.keep(CALL._replace(code=486, refuser=rejection_sources.PHONE))
     for written in ("030 555100", "+49 30 555100", "555100", "4930555100"):
         found = words(page(child, q=written))
@@ -122,9 +122,9 @@ def test_a_phone_is_found_by_any_way_to_write_its_number(child, keeper):
 @pytest.mark.parametrize(
     "field", [name for name, value in CALL._asdict().items() if isinstance(value, bytes)]
 )
-def test_text_of_others_is_no_markup(field, child, keeper):
-    """Whatever somebody writes into a message, on any page that tells of it."""
-    evil = '"><i>\u202ex'.encode()  # from here on from right to left
+def test_untrusted_text_is_escaped(field, child, keeper):
+    """This holds for every event field, on every page that shows it."""
+    evil = '"><i>\u202ex'.encode()  # includes a right-to-left override
     event = CALL._replace(code=403, refuser=rejection_sources.GATEWAY + b"north", gateways=b"north")
     keeper.keep(event._replace(**{field: evil}))
     told = CALL._replace(code=403, phrase=evil, call_id=evil, who=evil, other=evil, source=evil)
@@ -139,7 +139,7 @@ def test_text_of_others_is_no_markup(field, child, keeper):
     assert "<i>" not in page(child, gateway=evil.decode())
 
 
-def test_a_link_asks_for_what_it_names_and_only_what_can_be_asked_for_is_one():
+def test_links_are_escaped_and_made_only_for_searchable_names():
     assert link('+1&"', "<") == '<a title="+1&amp;&quot;" href="/?q=%2B1%26%22">&lt;</a>'
     assert (LINKED.name(b""), state_of("<", False)) == ("?", "<span class=bad>&lt;</span>")
     assert LINKED.address(b"192.0.2.1:7") == link("192.0.2.1", "192.0.2.1:7")
@@ -148,7 +148,7 @@ def test_a_link_asks_for_what_it_names_and_only_what_can_be_asked_for_is_one():
     assert "<a" not in refusal(CALL._replace(refuser=rejection_sources.LIMIT + b"trunk"), LINKED)
 
 
-def test_a_ladder_shows_whole_messages_as_text_also_those_to_oneself():
+def test_ladder_diagram_escapes_messages_including_self_addressed():
     request = KeptMessage(0, b"<a>", b"<a>", b"c", b"<I> sip:4@x SIP/2.0\r\nTo: <b>\r\n")
     drawn = ladder([request])
     assert "colspan=2>&lt;a&gt;</thead>" in drawn
@@ -158,7 +158,7 @@ def test_a_ladder_shows_whole_messages_as_text_also_those_to_oneself():
     ) in drawn
 
 
-def test_the_headline_names_every_trouble(child, keeper):
+def test_headline_lists_every_problem(child, keeper):
     health.switch(child.tables.gateways, child.tables.gateways.claim(b"south", 1), True, b"No", 0)
     for number in range(3):
         keeper.keep(CALL._replace(call_id=b"%d" % number, phrase=b"\xe4", **NORTH))
@@ -169,7 +169,7 @@ def test_the_headline_names_every_trouble(child, keeper):
     assert (b" autofocus>" in found, "autofocus" in page(child, q="x")) == (True, False)
 
 
-def test_what_is_repeated_counts_by_its_last_time(child, keeper):
+def test_repeated_event_is_ordered_by_last_occurrence(child, keeper):
     began = int(time.time()) - DAY_S - 60
     often = CALL._replace(at_ms=began * 1_000, times=3, until_s=DAY_S - 120, **NORTH)
     keeper.keep(often)
@@ -181,7 +181,7 @@ def test_what_is_repeated_counts_by_its_last_time(child, keeper):
         assert "Gateway north refused the last 3 calls" in found
 
 
-def test_a_gateway_has_its_own_past_and_comes_first_when_it_refuses(child, keeper):
+def test_gateway_has_own_history_and_is_listed_first_when_rejecting(child, keeper):
     keeper.keep(Event(EventKind.GATEWAY_UP, CALL.at_ms - 1, b"south"))
     for number, name in enumerate((b"south", b"south", b"south", b"southern")):
         refused = CALL._replace(code=500 + number, call_id=b"%d" % number, gateways=name)
@@ -196,12 +196,12 @@ def test_a_gateway_has_its_own_past_and_comes_first_when_it_refuses(child, keepe
     assert re.findall(r"(\w+) \w+ 0 of any", words(page(child))) == ["south", "north"]
 
 
-def test_what_a_phone_calls_itself_is_no_markup(child):
+def test_user_agent_is_escaped(child):
     contact = {"Contact": "sip:a@192.0.2.1", "Cflags": "", "User-agent": "<i>"}
     assert "&lt;i&gt;" in page_by(child, "alice", ul_show_contact={"Contacts": [contact]})
 
 
-def test_a_phone_is_shown_by_its_whole_name_and_its_bare_address(child):
+def test_phone_is_shown_with_full_aor_and_bare_address(child):
     Commands(child).call("ul_add", ["location", "alice", "sip:a@192.0.2.1:7;ob", 60])
     found = words(page(child, q="alice"))
     assert re.search(r"Find alice@example.com Registered.* 192.0.2.1:7 Nothing", found)
@@ -209,7 +209,7 @@ def test_a_phone_is_shown_by_its_whole_name_and_its_bare_address(child):
     assert "value='ali'" in page(child, phones=" ali ")
 
 
-def test_the_calls_of_a_phone_are_found_by_any_way_to_write_its_number(child, keeper):
+def test_calls_of_phone_are_found_by_any_notation_of_its_number(child, keeper):
     keeper.keep(CALL._replace(code=486))
     asked = {}
     commands = SimpleNamespace(call=lambda name, params: asked.update({name: params}) or {})
@@ -217,13 +217,13 @@ def test_the_calls_of_a_phone_are_found_by_any_way_to_write_its_number(child, ke
     assert asked["dlg_find"] == asked["ul_show_contact"][1:] != ["030 555100"]
 
 
-def test_a_number_with_its_country_finds_the_past_of_one_without(child, keeper):
+def test_international_number_finds_history_of_national_form(child, keeper):
     keeper.keep(CALL._replace(who=b"030555100@example.com", other=b"040555100@x", code=486))
     (found,) = Commands(child).call("history", ["+49 30 555100"])["events"]
     assert found["event"] == "called 040555100@x: ended with 486"
 
 
-def test_failures_of_one_cause_are_one_line_and_the_last_comes_first(child, keeper, monkeypatch):
+def test_failures_are_grouped_by_cause_with_newest_first(child, keeper, monkeypatch):
     call = CALL._replace(code=403, refuser=rejection_sources.POLICY, phrase=b"No")
     login = call._replace(kind=EventKind.REFUSED, other=b"")
     others = {"code": 404, "refuser": rejection_sources.PHONE, "phrase": b"Never"}
@@ -247,14 +247,14 @@ def test_failures_of_one_cause_are_one_line_and_the_last_comes_first(child, keep
         f'{alice} called {bob} : the phone called says 403 "No"',
         f'{alice} called {bob} : refused here: 404 "No"',
     ]
-    for number, who in enumerate((ALICE, BOB)):  # nobody has refused these
+    for number, who in enumerate((ALICE, BOB)):  # these have no rejection source
         keeper.keep(CALL._replace(who=who, code=500, call_id=b"x%d" % number))
     assert len(told()) == 8
     monkeypatch.setattr("workers.control.status_page.FAILURES", 2)
     assert len(told()) == 2
 
 
-def test_a_gateway_is_blamed_for_an_hour_and_with_its_last_words(child, keeper):
+def test_gateway_rejections_are_flagged_for_an_hour_with_last_response(child, keeper):
     for number, (minutes, code) in enumerate(((61, 500), (59, 501), (58, 502), (57, 503))):
         assert "All is well." in page(child)
         at_ms = int(time.time() - 60 * minutes) * 1_000  # NOW may be minutes ago
@@ -264,14 +264,14 @@ def test_a_gateway_is_blamed_for_an_hour_and_with_its_last_words(child, keeper):
     assert "Gateway north refused the last 3 calls: 503. Gateway south refused the last 3" in found
 
 
-def test_a_refused_login_does_not_hide_since_when_a_phone_is_gone(child, keeper):
+def test_rejected_register_does_not_hide_when_phone_expired(child, keeper):
     keeper.keep(Event(EventKind.EXPIRED, 86_400_000 * 19_000, BOB))
     keeper.keep(Event(EventKind.REFUSED, CALL.at_ms - 1, BOB, refuser=rejection_sources.PASSWORD))
     keeper.keep(CALL._replace(code=404, refuser=rejection_sources.NO_PHONE))
     assert "no phone is registered since 2022-01-0" in words(page(child, q="c1@x"))
 
 
-def test_a_past_has_its_bounds_and_the_last_of_it_is_told(child, keeper, monkeypatch):
+def test_history_is_limited_to_newest_events(child, keeper, monkeypatch):
     for name in ("page.EVENTS", "commands.history.MOST"):
         monkeypatch.setattr(f"workers.control.{name}", 2)
     for number in range(3):
@@ -285,9 +285,9 @@ def test_a_past_has_its_bounds_and_the_last_of_it_is_told(child, keeper, monkeyp
     assert words(page(child, q="777888")).count("777888@x") == 2
 
 
-def test_without_changes_there_are_no_buttons(child):
+def test_read_only_page_has_no_buttons(child):
     assert "Switch off" in page(child, gateway="north")
-    press(Commands(child), {"gateway": "north"})  # does not say what is to become of it
+    press(Commands(child), {"gateway": "north"})  # the form gives no target state
     assert "north up" in words(page(child))
     child.config = with_one(child.config, "control", "changes", False)
     call = {"ID": "1", "callid": "c", "timestart": 0, "account": "", "from_uri": "", "to_uri": ""}
@@ -297,7 +297,7 @@ def test_without_changes_there_are_no_buttons(child):
     assert not re.search("<form method|Switch|End", shown)
 
 
-def test_failures_of_the_last_day(child, keeper):
+def test_page_lists_failures_of_last_24_hours(child, keeper):
     for hours in (23, 25):
         at_ms = (NOW - 3_600 * hours) * 1_000
         keeper.keep(CALL._replace(at_ms=at_ms, code=500, phrase=b"%d hours ago" % hours))
@@ -306,12 +306,12 @@ def test_failures_of_the_last_day(child, keeper):
     assert ("23 hours ago" in found, "25 hours ago" in found) == (True, False)
 
 
-def test_a_gateway_is_not_blamed_for_what_others_refuse(child, keeper, monkeypatch):
+def test_gateway_is_not_blamed_for_rejections_by_others(child, keeper, monkeypatch):
     for number in range(3):
         call = CALL._replace(at_ms=CALL.at_ms + number, call_id=b"%d" % number, gateways=b"north")
         keeper.keep(call._replace(code=500, refuser=rejection_sources.PHONE))
     assert "All is well." in page(child)
-    for number in range(3):  # one caller, who tries again and again
+    for number in range(3):  # one caller who keeps retrying
         keeper.keep(CALL._replace(at_ms=CALL.at_ms + number, call_id=b"again", **NORTH))
     assert "Gateway north refused the last 3 calls" in page(child)
     monkeypatch.setattr("workers.control.status_page.LOOKED_AT", 4)
@@ -323,7 +323,7 @@ def test_a_gateway_is_not_blamed_for_what_others_refuse(child, keeper, monkeypat
 
 
 @pytest.mark.parametrize(("minutes", "is_blamed"), [(30, True), (70, False)])
-def test_refusals_count_between_carried_calls_and_for_an_hour(
+def test_rejections_between_successful_calls_count_for_an_hour(
     child, keeper, monkeypatch, minutes, is_blamed
 ):
     monkeypatch.setattr("workers.control.status_page.LOOKED_AT", 2)
@@ -335,7 +335,7 @@ def test_refusals_count_between_carried_calls_and_for_an_hour(
     assert ("Gateway north refused" in page(child)) == is_blamed
 
 
-def test_of_others_the_page_shows_the_most_and_what_an_older_version_tells(child, monkeypatch):
+def test_page_shows_top_profile_values_and_status_of_older_version(child, monkeypatch):
     monkeypatch.setattr("workers.control.status_page.VALUES", 1)
     found = page_by(
         child,
@@ -348,7 +348,7 @@ def test_of_others_the_page_shows_the_most_and_what_an_older_version_tells(child
     assert state_of("unknown", False) in found
 
 
-def test_a_carrier_that_refuses_what_another_takes(child, keeper):
+def test_gateway_is_flagged_when_its_calls_fail_over(child, keeper):
     for number in range(3):
         assert "All is well." in page(child)
         by = b"north south" if number else b"north"
@@ -367,19 +367,19 @@ def test_a_carrier_that_refuses_what_another_takes(child, keeper):
     assert "All is well." in page(child)
 
 
-def test_all_that_were_tried_before_the_last_have_refused(child, keeper):
+def test_all_gateways_tried_before_last_count_as_rejecting(child, keeper):
     keeper.keep(CALL._replace(code=200, times=3, gateways=b"north south west"))
     assert words(page(child)).count("refused the last 3 calls.") == 2
 
 
-def test_one_failure_that_comes_often_hides_no_other(child, keeper, monkeypatch):
+def test_frequent_failure_does_not_hide_others(child, keeper, monkeypatch):
     monkeypatch.setattr("workers.control.status_page.EVENTS", 1)
     for code in (500, 501):
         keeper.keep(CALL._replace(code=code, call_id=b"%d" % code))
     assert words(page(child)).count("ended with 50") == 2
 
 
-def test_of_what_is_much_the_worst_is_shown_and_how_much_more_there_is(child, monkeypatch):
+def test_long_lists_show_worst_entries_and_remaining_count(child, monkeypatch):
     commands = Commands(child)
     for name in ("GATEWAYS", "PHONES"):
         monkeypatch.setattr(f"workers.control.status_page.{name}", 1)
@@ -393,7 +393,7 @@ def test_of_what_is_much_the_worst_is_shown_and_how_much_more_there_is(child, mo
     assert ("alice@" in phones, "bob@" in phones, phones[-7:]) == (True, False, "1 more.")
 
 
-def test_a_day_is_three_curves(child, keeper):
+def test_day_view_has_three_graphs(child, keeper):
     path = child.config.node.runtime_dir / "day.json"
     day, now = DayKeeper(child), int(time.time())
     for step in range(400):

@@ -1,4 +1,4 @@
-"""A process runs compiled modules or plain Python, never some of each."""
+"""Tests that a process runs either compiled modules or plain Python, never a mix."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from workers.system import pure_python
 from workers.system.pure_python import PURE, ROOT, PlainSources, choose_form, end_permission
 
 
-def test_our_sources_are_found_and_nothing_else():
+def test_finder_finds_only_project_source_modules():
     find = PlainSources().find_spec
     for name in ("proxy/sip/message", "workers/system/wakeups"):
         assert find(name.replace("/", "."), None).origin == f"{ROOT / name}.py"
@@ -20,7 +20,7 @@ def test_our_sources_are_found_and_nothing_else():
 
 
 @pytest.mark.parametrize("is_compiled", [False, True])
-def test_sources_serve_until_all_is_compiled_and_never_again(is_compiled, monkeypatch):
+def test_plain_sources_are_used_only_until_all_is_compiled(is_compiled, monkeypatch):
     monkeypatch.setattr(pure_python, "is_compiled", lambda: is_compiled)
     monkeypatch.setattr(sys, "meta_path", [None])
     monkeypatch.setenv(PURE, "1")

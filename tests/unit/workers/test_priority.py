@@ -1,4 +1,4 @@
-"""Who goes first on a busy machine, asked of the system itself."""
+"""Tests for process scheduling priority and resource limits, checked against the real OS."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from workers.udp import process as udp
 
 @contextmanager
 def process(act: Callable[[], None]) -> Iterator[int]:
-    """A process that has done `act`, and stays until the block ends."""
+    """Yield the PID of a forked process that has run `act` and lives until the block ends."""
     done, tell = os.pipe()
     stay, leave = os.pipe()
     pid = os.fork()
@@ -44,7 +44,7 @@ def process(act: Callable[[], None]) -> Iterator[int]:
 
 
 def may_go_ahead() -> bool:
-    """Whether this system lets us."""
+    """Return True if the system allows raising a process's priority."""
     wanted = max(priority.FIRST, priority.usual() - 1)
 
     def act() -> None:
@@ -59,7 +59,7 @@ def may_go_ahead() -> bool:
     ("hard", "megabytes", "soft"),
     [(2 << 30, 1_024, 1 << 30), (2 << 30, 4_096, 2 << 30), (1 << 50, 1 << 31, 1 << 50)],
 )
-def test_memory_is_bound_as_far_as_the_system_has_not_done_so(hard, megabytes, soft):
+def test_memory_limit_is_capped_by_hard_limit(hard, megabytes, soft):
     def act() -> None:
         resource.setrlimit(resource.RLIMIT_DATA, (hard, hard))
         memory.bound(megabytes)
@@ -71,22 +71,22 @@ def test_memory_is_bound_as_far_as_the_system_has_not_done_so(hard, megabytes, s
 
 
 @pytest.mark.parametrize(("module", "section"), [(streams, "streams"), (udp, "workers")])
-def test_a_process_may_take_as_much_memory_as_its_section_says(child, module, section):
+def test_memory_limit_follows_section_setting(child, module, section):
     child.config = with_one(child.config, section, "memory_mb", 2_500)
 
     def act() -> None:
-        child.tables = child.streams = None  # it comes no further
+        child.tables = child.streams = None  # makes run() fail right after its setup
         resource.setrlimit(resource.RLIMIT_NOFILE, (256, 512))
         with suppress(Exception):
             module.run(child)
 
     with process(act) as pid:
         assert resource.prlimit(pid, resource.RLIMIT_DATA)[0] == 2_500 << 20
-        files = 512 if module is streams else 256  # each connection is one
+        files = 512 if module is streams else 256  # each connection needs a descriptor
         assert resource.prlimit(pid, resource.RLIMIT_NOFILE)[0] == files
 
 
-def test_who_steps_back_runs_when_nobody_else_wants_to_until_it_has_to_hurry():
+def test_idle_scheduling_can_be_set_and_reverted():
     if not may_go_ahead():
         pytest.skip("needs CAP_SYS_NICE")
     nice = priority.usual()
@@ -103,19 +103,19 @@ def test_who_steps_back_runs_when_nobody_else_wants_to_until_it_has_to_hurry():
         assert os.getpriority(os.PRIO_PROCESS, pid) == nice
 
 
-def test_who_could_not_be_brought_back_does_not_step_back():
+def test_idle_scheduling_is_skipped_if_it_could_not_be_reverted():
     with process(lambda: priority.run_when_idle(priority.usual())) as pid:
         assert os.sched_getscheduler(pid) == os.SCHED_OTHER
 
 
-def test_to_hurry_who_is_gone_is_no_mistake():
+def test_restoring_priority_of_exited_process_is_harmless():
     with process(lambda: None) as pid:
         pass
     priority.run_normally(pid)
 
 
 @pytest.mark.parametrize(("given", "wanted"), [(0, -10), (15, 5), (-15, -20)])
-def test_who_goes_ahead_twice_goes_no_further(given, wanted, monkeypatch):
+def test_raising_priority_is_idempotent(given, wanted, monkeypatch):
     monkeypatch.setattr(priority, "AT_START", given)
     if not may_go_ahead():
         pytest.skip("needs CAP_SYS_NICE")
@@ -123,12 +123,12 @@ def test_who_goes_ahead_twice_goes_no_further(given, wanted, monkeypatch):
         assert os.getpriority(os.PRIO_PROCESS, pid) == wanted
 
 
-def test_a_worker_waits_for_its_turn_when_it_is_woken():
+def test_worker_uses_batch_scheduling():
     with process(priority.use_batch_scheduling) as pid:
         assert os.sched_getscheduler(pid) == os.SCHED_BATCH
 
 
-def test_memory_is_given_back_again_while_a_large_flood_ebbs():
+def test_memory_is_trimmed_repeatedly_as_large_flood_subsides():
     trims = []
     trimmer = memory.MemoryTrimmer(trims.append)
     for floods in (20, 4, 0):
@@ -136,7 +136,7 @@ def test_memory_is_given_back_again_while_a_large_flood_ebbs():
     assert trims == [0, 0]
 
 
-def test_a_flood_is_over_below_a_quarter_of_it():
+def test_flood_is_over_below_quarter_of_its_peak():
     trims, found = [], []
     trimmer = memory.MemoryTrimmer(trims.append)
     for taken in (8_000, 2_000, 1_999):
@@ -144,7 +144,7 @@ def test_a_flood_is_over_below_a_quarter_of_it():
     assert found == [0, 0, 1]
 
 
-def test_a_process_is_named_by_its_role_and_the_whole_path_of_its_file(monkeypatch):
+def test_process_title_has_role_and_full_config_path(monkeypatch):
     titles = []
     monkeypatch.setattr("workers.runtime.child.setproctitle", titles.append)
     set_title("udp worker 2", Path("/etc/one/sipherd.toml"))

@@ -1,4 +1,4 @@
-"""What Apple and Google get to see of a push, by a server that speaks HTTP/2 as theirs do."""
+"""Tests for the push requests sent to Apple (APNs) and Google (FCM), on a fake HTTP/2 server."""
 
 from __future__ import annotations
 
@@ -34,14 +34,14 @@ GOOGLE = {**CALL, "provider": "fcm", "param": "example-project"}
 
 
 class FakeService:
-    """Answers by the path, and keeps what it was asked."""
+    """Fake push service that responds by path and records each request."""
 
     def __init__(self) -> None:
         self.answers: dict[str, tuple[int, bytes]] = {}
         self.asked: list[tuple[dict[str, str], bytes]] = []
         self.connections: list[asyncio.Task[None]] = []
         self.says: Callable[[dict[str, str]], tuple[int, bytes] | None] = lambda head: None
-        self.closes_at = 0  # the number of a request that finds its connection closed
+        self.closes_at = 0  # number of the request on which the connection is closed
         self.resets = False
 
     def accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -96,7 +96,7 @@ def keys() -> tuple[ec.EllipticCurvePrivateKey, rsa.RSAPrivateKey]:
 
 @pytest.fixture
 def play(tmp_path: Path, keys) -> Callable[[Ask], None]:
-    """Have a test ask the services with both at a free port."""
+    """Return a runner for a scenario in which both services point at the fake server."""
 
     async def run(ask: Ask) -> None:
         fake = FakeService()
@@ -118,7 +118,7 @@ def play(tmp_path: Path, keys) -> Callable[[Ask], None]:
     return lambda ask: asyncio.run(run(ask))
 
 
-def test_a_call_by_apple(play, keys):
+def test_apns_push_for_call(play, keys):
     async def ask(services, fake):
         assert services.reaches("apns")
         assert [await services.send(APPLE) for _ in range(2)] == [200, 200]
@@ -141,7 +141,7 @@ def test_a_call_by_apple(play, keys):
     play(ask)
 
 
-def test_what_apple_is_not_told(child, play):
+def test_apns_skips_cancel_and_message_and_sends_alert_to_non_voip_app(child, play):
     async def ask(services, fake):
         assert await services.send({**APPLE, "event": "cancel"}) == 200
         asker, text = Asker(child, Mailbox.open(4_096)), json.dumps({**APPLE, "event": "message"})
@@ -179,7 +179,7 @@ def test_what_apple_is_not_told(child, play):
         (GOOGLE, 400, b'{"error":{"message":"Invalid value at message.android.ttl"}}', 400),
     ],
 )
-def test_what_is_said_of_a_token(play, push, status, body, said):
+def test_service_response_is_mapped_to_token_status(play, push, status, body, said):
     async def ask(services, fake):
         fake.answers["/t"] = (200, b'{"access_token":"abc"}')
         fake.says = lambda head: None if head[":path"] == "/t" else (status, body)
@@ -192,7 +192,7 @@ def test_what_is_said_of_a_token(play, push, status, body, said):
     ("push", "refusal"),
     [(APPLE, (403, b'{"reason":"ExpiredProviderToken"}')), (GOOGLE, (401, b"{}"))],
 )
-def test_a_login_that_is_refused_is_made_anew(play, push, refusal):
+def test_rejected_auth_token_is_renewed(play, push, refusal):
     async def ask(services, fake):
         refused: set[str] = set()
 
@@ -217,17 +217,17 @@ async def make(now: int) -> str:
     return str(now)
 
 
-def test_however_often_a_login_is_refused_it_lives_no_longer_than_apple_takes_it():
+def test_auth_token_backoff_is_capped_at_token_lifetime():
     login = Login(make)
     login.token, login.pause_s = "old", LIFE_S - 1.0
     asyncio.run(login.get(refused=login.token))
     assert login.pause_s == LIFE_S
 
 
-def test_a_login_lives_as_long_as_apple_wants_it():
-    """It refuses those of over an hour, and whoever has a new one within 20 minutes.
+def test_auth_token_lifetime_meets_apple_limits():
+    """Apple rejects tokens older than an hour, and renewals within 20 minutes.
 
-    One from the future is from before the clock was set back.
+    A token dated in the future was made before the clock was set back.
     """
     login = Login(make)
     asyncio.run(login.get())
@@ -239,7 +239,7 @@ def test_a_login_lives_as_long_as_apple_wants_it():
     assert asyncio.run(login.get(refused="old")) == "new", "a late refusal of the one before"
 
 
-def test_the_team_may_stand_in_the_settings(tmp_path, keys):
+def test_apple_team_may_be_configured(tmp_path, keys):
     (key := tmp_path / "AuthKey_ABC123DEFG.p8").write_text(pem(keys[0]))
     services = PushServices(PushSettings(apple_key=key, apple_team="TEAM654321"))
     reached = [services.reaches(each) for each in ("apns", "apns.dev", "fcm", "other")]
@@ -253,11 +253,12 @@ def test_the_team_may_stand_in_the_settings(tmp_path, keys):
     ("setting", "name", "told"),
     [("apple_key", "AuthKey_A.p8", ["apns", "apns.dev"]), ("google_account", "a.json", ["fcm"])],
 )
-def test_one_key_is_enough_to_tell_its_service(child, tmp_path, setting, name, told):
+def test_one_key_enables_only_its_service(child, tmp_path, setting, name, told):
     (key := tmp_path / name).write_text('{"project_id": "example"}')
     push = PushSettings.model_validate({setting: key})
     child.config = child.config.model_copy(update={"push": push})
-    is_told = setting == "apple_key"  # to stop; else its parent has died
+    # stopped by the supervisor; otherwise by the supervisor's exit
+    is_told = setting == "apple_key"
     child.stop_fd, child.parent_fd = os.eventfd(is_told), os.eventfd(not is_told)
     asker = Asker(child, Mailbox.open(4_096))
     assert asyncio.run(asker.serve()) == 0
@@ -267,7 +268,7 @@ def test_one_key_is_enough_to_tell_its_service(child, tmp_path, setting, name, t
     os.close(child.stop_fd), os.close(child.parent_fd)
 
 
-def test_who_gets_no_login_asks_for_it_now_and_then(play):
+def test_failed_token_request_is_not_repeated_for_each_push(play):
     async def ask(services, fake):
         fake.answers["/t"] = (400, b'{"error":"invalid_grant"}')
         sent = [services.send(GOOGLE) for _ in range(20)]
@@ -278,7 +279,7 @@ def test_who_gets_no_login_asks_for_it_now_and_then(play):
     play(ask)
 
 
-def test_no_storm_of_logins_where_each_is_refused(play):
+def test_token_renewals_are_limited_when_all_are_rejected(play):
     async def ask(services, fake):
         fake.answers["/3/device/00fc13ad"] = (403, b'{"reason":"InvalidProviderToken"}')
         services.team = "TEAM123456"
@@ -289,9 +290,9 @@ def test_no_storm_of_logins_where_each_is_refused(play):
     play(ask)
 
 
-def test_an_app_of_another_maker_is_no_business_of_our_key(play):
+def test_app_of_another_apple_team_is_rejected(play):
     async def ask(services, fake):
-        old = {**APPLE, "param": "org.example.phone.voip"}  # from before the RFC: of which team?
+        old = {**APPLE, "param": "org.example.phone.voip"}  # pre-RFC format without a team ID
         assert (await services.send(old), fake.asked) == (403, [])
         stranger = {**APPLE, "param": "STRANGER12.org.example.phone.voip"}
         refused = (403, b'{"reason":"InvalidProviderToken"}')
@@ -307,7 +308,7 @@ def test_an_app_of_another_maker_is_no_business_of_our_key(play):
 
 
 @pytest.mark.parametrize("is_reset", [False, True])
-def test_a_push_is_sent_again_when_its_connection_has_just_been_closed(play, is_reset):
+def test_push_is_resent_when_connection_was_just_closed(play, is_reset):
     async def ask(services, fake):
         services.team = "TEAM123456"
         fake.closes_at, fake.resets = 2, is_reset
@@ -317,7 +318,7 @@ def test_a_push_is_sent_again_when_its_connection_has_just_been_closed(play, is_
     play(ask)
 
 
-def test_a_token_of_odd_characters_harms_no_other(play):
+def test_malformed_device_token_does_not_affect_other_pushes(play):
     async def ask(services, fake):
         services.team = "TEAM123456"
         odd = {**APPLE, "param": "TEAM123456.org.example\r\nx: y.voip"}
@@ -328,7 +329,7 @@ def test_a_token_of_odd_characters_harms_no_other(play):
     play(ask)
 
 
-def test_a_call_by_google(play, keys):
+def test_fcm_push_for_call(play, keys):
     async def ask(services, fake):
         fake.answers["/t"] = (200, b'{"access_token":"abc","expires_in":3599}')
         assert await asyncio.gather(*(services.send(GOOGLE) for _ in range(2))) == [200, 200]
@@ -346,7 +347,7 @@ def test_a_call_by_google(play, keys):
         assert message["token"] == "00fc13ad"
         assert message["data"] == {"event": "call", **SHOWN}
         await services.send({"provider": "fcm", "prid": "a", "event": "cancel", "call_id": "c1"})
-        data = json.loads(fake.asked[-1][1])["message"]["data"]  # Google takes nothing but texts
+        data = json.loads(fake.asked[-1][1])["message"]["data"]  # FCM accepts only string values
         assert data == {"event": "cancel", "call-id": "c1", "from-uri": "", "display-name": ""}
         services.apple_key = ""
         assert [services.reaches(each) for each in ("fcm", "apns")] == [True, False]
@@ -354,7 +355,7 @@ def test_a_call_by_google(play, keys):
     play(ask)
 
 
-def test_a_service_that_cannot_be_reached(play):
+def test_unreachable_service_raises_os_error(play):
     async def ask(services, fake):
         gone = await asyncio.start_server(fake.accept, "127.0.0.1", 0)
         port = gone.sockets[0].getsockname()[1]

@@ -1,4 +1,4 @@
-"""Pushes by a web server of one's own: what its answers mean, and one that closes connections."""
+"""Tests for push through a custom web server: its responses and closed connections."""
 
 from __future__ import annotations
 
@@ -19,12 +19,12 @@ PUSH = json.dumps({"event": "call", "provider": "apns", "param": "T.a.voip", "pr
 
 
 class Pusher:
-    """A web server that says the same to all, and closes what has been used once too often."""
+    """Web server that sends a fixed response and closes each connection after `uses` requests."""
 
     def __init__(self, answer: str) -> None:
         self.answer = answer
         self.paths: list[bytes] = []
-        self.uses = 100  # of each connection
+        self.uses = 100  # requests per connection
 
     async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         for _ in range(self.uses):
@@ -42,7 +42,7 @@ class Pusher:
 
 @pytest.fixture
 def push(child, tmp_path) -> Callable[[Pusher, int], list[int]]:
-    """Have some pushes sent one after the other: what a worker hears of each."""
+    """Return a function that sends pushes in sequence and returns the status of each."""
     (account := tmp_path / "account.json").write_text('{"project_id": "example"}')
 
     async def play(pusher: Pusher, times: int) -> list[int]:
@@ -50,7 +50,8 @@ def push(child, tmp_path) -> Callable[[Pusher, int], list[int]]:
         url = f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}/push"
         child.config = child.config.model_copy(update={"push": PushSettings(url=url)})
         asker = Asker(child, Mailbox.open(4_096))
-        asker.services = PushServices(PushSettings(google_account=account))  # for others
+        # serves other providers only
+        asker.services = PushServices(PushSettings(google_account=account))
         question = HttpQuestion(1, 0, 5_000, PUSH_URL, "application/json", PUSH)
         async with ClientSession() as session:
             said = [(await asker.fetch(question, session))[0] for _ in range(times)]
@@ -79,13 +80,13 @@ def answer(status: int, body: str = "", more: str = "") -> str:
         (answer(307, more="Location: /elsewhere\r\n"), 307),
     ],
 )
-def test_only_a_clear_word_forgets_a_token(push, said, heard):
+def test_only_explicit_response_invalidates_token(push, said, heard):
     pusher = Pusher(said)
     assert push(pusher, 1) == [heard]
     assert pusher.paths == [b"/push"]
 
 
-def test_no_push_is_lost_with_a_connection_that_has_just_been_closed(push):
+def test_push_is_not_lost_when_connection_was_just_closed(push):
     pusher = Pusher(answer(200))
     pusher.uses = 1
     assert push(pusher, 5) == [200] * 5

@@ -1,4 +1,4 @@
-"""What the storage process answers to a crowd of questions about users."""
+"""Tests for how the storage process answers subscriber queries, singly and in batches."""
 
 from __future__ import annotations
 
@@ -55,12 +55,12 @@ from workers.tables.users import answers_of
 
 
 @pytest.mark.parametrize(("rows", "more"), [(0, [False]), (200, [False]), (201, [True, False])])
-def test_the_last_part_of_an_answer_says_that_it_is(rows, more):
+def test_last_part_of_result_is_marked(rows, more):
     assert [decode_part(each).more for each in parts(1, Status.ANSWERED, [[b"x"]] * rows)] == more
 
 
 class OneDatabase:
-    """Stands for all databases of a node; says how often it was asked."""
+    """Stand-in for a node's set of databases that counts the queries."""
 
     def __init__(self, database: Database) -> None:
         self.database = database
@@ -76,7 +76,7 @@ class OneDatabase:
 
 
 class Noting(QueryHandler):
-    """Keeps the answers by the number of the question."""
+    """Query handler that records results by query number instead of sending them."""
 
     heard: dict[int, tuple[int, list[Fields]]]
 
@@ -113,7 +113,7 @@ def hashes(answerer: Noting, number: int) -> list[bytes | None]:
     return sorted((row[3] for row in rows), key=str)
 
 
-def test_what_the_database_lacks_is_told_once(answerer, lines):
+def test_missing_table_is_logged_once(answerer, lines):
     with answerer.stores.database.engine.begin() as connection:
         for table in ("address", "subscriber", "dialplan"):
             connection.exec_driver_sql(f"DROP TABLE {table}")
@@ -124,7 +124,7 @@ def test_what_the_database_lacks_is_told_once(answerer, lines):
     assert [answerer.heard[number][0] for number in range(6)] == 2 * answered
     (told,) = [line for line in lines if "query refused" in line]
     assert "kind=ADDRESSES" in told
-    answerer.stores.bad = "[]"  # a table that is there, and cannot be read
+    answerer.stores.bad = "[]"  # a table that exists but cannot be read
     answerer.answer(StorageQuery(Kind.DIALPLAN, 0, 9, []))
     assert answerer.heard[9][0] == Status.FAILED
     for number, bad in enumerate(("alice", "", "alice"), 10):
@@ -140,7 +140,7 @@ def test_what_the_database_lacks_is_told_once(answerer, lines):
 @pytest.mark.parametrize(
     "domain", [b"example_com", b"exam%", b"e/xample.com", b"example.co", b"", b"\xff"]
 )
-def test_no_domain_stands_for_another(answerer, domain):
+def test_domain_is_matched_exactly_without_wildcards(answerer, domain):
     answerer.answer_together(crowd((b"u1", domain), (b"u2", domain), (b"u3", b"EXAMPLE.com")))
     answerer.answer(StorageQuery(Kind.SUBSCRIBER, 0, 3, [b"u1", domain]))
     assert [hashes(answerer, number) for number in range(4)] == [[], [], [b"hash 3"], []]
@@ -170,7 +170,7 @@ ROWS = {
         (Kind.NODES, "clusterer", [[]], set()),
     ],
 )
-def test_a_row_is_told_in_the_order_of_its_columns(answerer, kind, table, asked, left_out):
+def test_row_fields_are_returned_in_column_order(answerer, kind, table, asked, left_out):
     row = ROWS[table]
     with answerer.stores.database.engine.begin() as connection:
         marks = ", ".join("?" * len(row))
@@ -188,7 +188,7 @@ def test_a_row_is_told_in_the_order_of_its_columns(answerer, kind, table, asked,
     assert (answerer.heard[100][0] == Status.ANSWERED) == ([] in asked)
 
 
-def test_rules_are_told_in_the_order_in_which_they_were_entered(answerer):
+def test_dialplan_rules_are_returned_in_insertion_order(answerer):
     with answerer.stores.database.engine.begin() as connection:
         columns = "dpid, pr, match_op, match_exp"
         connection.exec_driver_sql(
@@ -198,7 +198,7 @@ def test_rules_are_told_in_the_order_in_which_they_were_entered(answerer):
     assert [row[0] for row in answerer.heard[0][1]] == [b"2", b"1"]
 
 
-def test_a_login_is_by_sha_only_where_somebody_has_such_a_hash(answerer):
+def test_sha_digest_is_offered_only_if_some_user_has_such_a_hash(answerer):
     for number, column in enumerate(("password", "ha1_sha256", "ha1_sha512t256")):
         with answerer.stores.database.engine.begin() as connection:
             connection.exec_driver_sql(
@@ -227,18 +227,18 @@ def test_one_query_for_each_domain(answerer):
     ("error", "status"),
     [
         (BadStatement, Status.FAILED),
-        (UnknownLetters, Status.ANSWERED),  # no row can have them
+        (UnknownLetters, Status.ANSWERED),  # no row can contain such characters
         (Unavailable, Status.UNAVAILABLE),
     ],
 )
-def test_one_bad_name_is_the_trouble_of_its_user_alone(answerer, error, status):
+def test_bad_username_in_batch_affects_only_that_user(answerer, error, status):
     answerer.stores.bad, answerer.stores.error = "mushroom", error
     answerer.answer_together(crowd((b"u3", b"example.com"), (b"mushroom", b"example.com")))
     assert hashes(answerer, 0) == [b"hash 3"]
     assert answerer.heard[1] == (status, [])
 
 
-# -- What a worker asks the storage process, when the way there is full ---------------------------
+# -- The worker's storage client, including a full query queue ------------------------------------
 
 
 @pytest.fixture
@@ -263,14 +263,14 @@ def says(states: str, *tables: int, loaded: bool = False) -> bytes:
         (says("down"), False),
     ],
 )
-def test_a_worker_begins_when_its_questions_can_be_answered(child, text, waits):
+def test_worker_waits_until_storage_can_answer_queries(child, text, waits):
     child.stop_fd, child.parent_fd = os.eventfd(0), os.eventfd(0)
     if text:
         child.tables.storage.write(text)
     began = time.monotonic()
     await_storage(child, 0.05)
     assert (time.monotonic() - began >= 0.05) == waits
-    if text:  # who knows phones can serve them while the rows are read
+    if text:  # a worker that has bindings can serve while the rows are loaded
         contact = {"contact": "sip:a@192.0.2.7", "expires": 60}
         Commands(child).call("ul_add", {"table_name": "location", "aor": "alice", **contact})
         began = time.monotonic()
@@ -285,7 +285,7 @@ def test_a_worker_begins_when_its_questions_can_be_answered(child, text, waits):
     os.close(child.parent_fd)
 
 
-def test_who_takes_a_dead_workers_place_waits_for_no_storage(child):
+def test_replacement_worker_does_not_wait_for_storage(child):
     child.beaten_at = 7.0
     began = time.monotonic()
     await_storage(child)
@@ -300,14 +300,14 @@ def fill(ring):
 
 @pytest.fixture
 def world(child: Child, tmp_path: Path) -> Iterator[World]:
-    """A worker that can wake the storage process."""
+    """Yield a worker that can wake the storage process."""
     (tmp_path / "world").mkdir()
     child.reader_eventfds = [os.eventfd(0, os.EFD_NONBLOCK)]
     yield World(tmp_path / "world")
     os.close(child.reader_eventfds[0])
 
 
-def test_a_question_that_finds_no_way_is_asked_again(child, world):
+def test_query_is_retried_when_queue_is_full(child, world):
     ring = child.tables.questions
     fill(ring)
     child.index = 3
@@ -334,7 +334,7 @@ def test_a_question_that_finds_no_way_is_asked_again(child, world):
 
 
 class NotingPending(Pending):
-    """What it was finished with, each time."""
+    """`Pending` that records every result it is finished with."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -345,7 +345,7 @@ class NotingPending(Pending):
         super().finish(result)
 
 
-def test_a_late_answer_is_handed_on_but_not_waited_for_for_ever(child, world, monkeypatch):
+def test_late_result_is_delivered_but_query_eventually_discarded(child, world, monkeypatch):
     questions = StorageClient(child, world.worker)
     late, never = NotingPending(), NotingPending()
     for pending in (late, never):
@@ -369,8 +369,8 @@ def test_a_late_answer_is_handed_on_but_not_waited_for_for_ever(child, world, mo
     assert (refused.result, list(questions.open)) == (LATE, [4, 5])
 
 
-def test_who_has_more_patience_is_answered_later(child, world):
-    """Also where the numbers of questions begin anew."""
+def test_query_with_longer_timeout_is_answered_later(child, world):
+    """This also holds when the query numbers wrap around."""
     questions = StorageClient(child, world.worker, first=0xFFFF_FFFE)
     patient, usual = NotingPending(), NotingPending()
     questions.ask(Kind.SUBSCRIBER, [b"alice", b"example.com"], patient, 2 * KEPT_SECONDS)
@@ -385,7 +385,7 @@ def test_who_has_more_patience_is_answered_later(child, world):
     assert patient.heard == [StorageResult(Status.ANSWERED, [[b"row"], [b"last"]])]
 
 
-def test_nobody_waits_for_a_database_that_is_not_used(child, world):
+def test_no_wait_when_no_database_is_configured(child, world):
     child.config, asked = Config(), Pending()
     child.stop_fd = child.parent_fd = child.bell
     await_storage(child, 3_600.0)
@@ -393,7 +393,7 @@ def test_nobody_waits_for_a_database_that_is_not_used(child, world):
     assert asked.result == UNAVAILABLE
 
 
-def test_an_answer_for_a_dead_worker_tells_its_successor_nothing(child, world):
+def test_result_for_crashed_worker_is_ignored_by_replacement(child, world):
     before = StorageClient(child, world.worker, 4_711 << 16)
     before.ask(Kind.SUBSCRIBER, [b"alice", b"example.com"], Pending())
     successor, asked = StorageClient(child, world.worker, 4_712 << 16), Pending()
@@ -403,7 +403,7 @@ def test_an_answer_for_a_dead_worker_tells_its_successor_nothing(child, world):
     assert asked.result.rows == [[b"bob"]]
 
 
-# -- When so many ask that everybody is read -------------------------------------------------------
+# -- Preloading all subscribers under load ---------------------------------------------------------
 
 
 USERS = PAGE + 1
@@ -416,10 +416,12 @@ USERS = PAGE + 1
         ({"calculate_ha1": True}, FOUND),
         ({"enabled": False}, UNKNOWN),
         ({"use_domain": False}, UNKNOWN),
-        ({"cache": USERS}, UNKNOWN),  # which has to hold other answers as well
+        ({"cache": USERS}, UNKNOWN),  # the cache must hold other entries as well
     ],
 )
-def test_a_crowd_has_all_read_where_each_user_has_a_realm(child, log, tmp_path, auth, state):
+def test_query_burst_preloads_all_subscribers_if_realms_are_known(
+    child, log, tmp_path, auth, state
+):
     url, last = f"sqlite:///{tmp_path}/crowd.db", ("alice", "Example.com", "secret", "0" * 32)
     create(url)
     with closing(sqlite3.connect(tmp_path / "crowd.db")) as plain, plain:
@@ -449,7 +451,8 @@ def test_a_crowd_has_all_read_where_each_user_has_a_realm(child, log, tmp_path, 
     assert (known.state, known.body) == (state, kept if is_read else b"")
     if is_read:
         cache = answers_of(child.config.auth, child.tables.access)
-        for later, fetched in ((74, now), (75, now + 75)):  # only what is about to run out
+        # only entries about to expire are fetched again
+        for later, fetched in ((74, now), (75, now + 75)):
             groups.after = PAGE
             assert (groups.tick(now + later), cache.look(question.key).fetched) == (False, fetched)
         groups.after = 7

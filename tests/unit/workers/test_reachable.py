@@ -1,4 +1,4 @@
-"""What the log says of a database that can be read and takes no changes."""
+"""Tests for database connections: outages, retries, timeouts and read-only databases."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ from workers.storage.postgresql import MortalConnection
 
 
 class Told:
-    """The events of a log."""
+    """Fake log that records event names."""
 
     def __init__(self) -> None:
         self.events: list[str] = []
@@ -48,7 +48,7 @@ class Told:
     notice = debug = error
 
 
-def test_nodes_that_lost_one_database_come_back_one_by_one_and_ever_later():
+def test_reconnect_uses_jittered_exponential_backoff():
     draws = iter((0.0, 1.0))
     one, other = Breaker(lambda: next(draws)), Breaker(lambda: next(draws))
     for each in (one, other):
@@ -56,7 +56,7 @@ def test_nodes_that_lost_one_database_come_back_one_by_one_and_ever_later():
     assert (one.retry_at, other.retry_at) == (100.125, 100.25)
     patient = Breaker(lambda: 1.0)
     waited = []
-    for at in (*range(100, 107), 166, 167):  # a minute of peace is between the last ones
+    for at in (*range(100, 107), 166, 167):  # a minute without failures separates the last ones
         patient.failed(at)
         waited.append(patient.retry_at - at)
     assert waited == [0.25, 0.5, 1.0, 2.0, 4.0, 5.0, 5.0, 0.25, 0.5]
@@ -65,7 +65,7 @@ def test_nodes_that_lost_one_database_come_back_one_by_one_and_ever_later():
     assert patient.retry_at == 205
 
 
-def test_a_database_that_goes_away_says_why_and_draws_its_delay(monkeypatch, log, lines):
+def test_outage_is_logged_with_reason_and_gets_random_delay(monkeypatch, log, lines):
     monkeypatch.setattr("random.random", lambda: 0.5)
     monkeypatch.setattr(time, "monotonic", lambda: 100.0)
     database = Database("sqlite://", log)
@@ -74,7 +74,7 @@ def test_a_database_that_goes_away_says_why_and_draws_its_delay(monkeypatch, log
     assert database.breaker.retry_at == 100.1875
 
 
-def test_who_answers_is_asked_again_at_once_unless_an_operator_forbids_it():
+def test_recovered_database_is_usable_at_once_unless_disabled():
     breaker = Breaker(lambda: 1.0)
     breaker.failed(100.0)
     assert [breaker.may_try(at) for at in (100.2, 100.3)] == [False, True]
@@ -84,7 +84,7 @@ def test_who_answers_is_asked_again_at_once_unless_an_operator_forbids_it():
     assert not breaker.may_try(200.0)
 
 
-def test_what_takes_no_changes_is_not_back_because_it_can_be_read(tmp_path):
+def test_read_only_database_is_not_back_after_successful_read(tmp_path):
     file = tmp_path / "a.db"
     with sqlite3.connect(file) as plain:
         plain.execute("PRAGMA journal_mode = WAL")
@@ -109,7 +109,7 @@ def test_what_takes_no_changes_is_not_back_because_it_can_be_read(tmp_path):
     database.close()
 
 
-def test_what_is_still_away_is_tried_again_later_and_says_why(tmp_path):
+def test_failed_probe_backs_off_and_records_error(tmp_path):
     log = Told()
     database = Database(f"sqlite:///{tmp_path}/later/a.db", log)  # type: ignore[arg-type]
     for failures in (1, 2):
@@ -133,12 +133,12 @@ def test_what_is_still_away_is_tried_again_later_and_says_why(tmp_path):
     database.close()
 
 
-def test_each_outage_is_told_and_ends_with_what_the_database_had_failed_at():
+def test_each_outage_is_logged_and_ends_when_failed_operation_works():
     log = Told()
     database = Database("sqlite://", log)  # type: ignore[arg-type]
 
     def back_after(*outages: tuple[str, ...]) -> list[bool]:
-        """The database is lost behind these statements; whether it is back by a question."""
+        """Lose the connection after each group of statements; return what each probe shows."""
         for statements in outages:
             database.breaker.succeeded()
             with pytest.raises(Unavailable, match="words"):
@@ -158,7 +158,7 @@ def test_each_outage_is_told_and_ends_with_what_the_database_had_failed_at():
     database.close()
 
 
-def test_what_is_away_is_tried_by_one_thread_at_a_time_and_anew_after_each_failure():
+def test_one_probe_thread_at_a_time_and_new_one_after_each_failure():
     database, knocks = Database("sqlite://", Told()), SimpleQueue[str]()  # type: ignore[arg-type]
     database.knock = knocks.get  # type: ignore[method-assign]
     for _ in range(2):
@@ -183,12 +183,12 @@ def test_what_is_away_is_tried_by_one_thread_at_a_time_and_anew_after_each_failu
         ("postgresql+psycopg://h/x?password=a&sslpassword=b", "postgresql+psycopg://h/x"),
     ],
 )
-def test_no_password_is_in_the_name_of_a_database(url, name):
+def test_database_name_hides_password(url, name):
     assert Database(url, Told()).name == name  # type: ignore[arg-type]
 
 
 @pytest.mark.parametrize("reading", [False, True])
-def test_a_text_that_is_no_utf8_can_be_read_and_a_slow_question_is_not_repeated(reading):
+def test_invalid_utf_8_is_readable_and_slow_query_is_not_retried(reading):
     database = Database("sqlite://", Told(), reading)  # type: ignore[arg-type]
     assert database.fetch(text("SELECT CAST(x'5a6feb' AS TEXT)")) == [("Zo\ufffd",)]
     assert database.fetch(text("PRAGMA busy_timeout")) == [(1_000,)]
@@ -202,7 +202,7 @@ def test_a_text_that_is_no_utf8_can_be_read_and_a_slow_question_is_not_repeated(
     database.close()
 
 
-def test_each_statement_is_a_sign_of_life():
+def test_each_statement_sends_heartbeat():
     signs = []
     database = Database("sqlite://", Told(), breathe=lambda: signs.append(1))  # type: ignore[arg-type]
     database.fetch(text("SELECT 1"))
@@ -210,7 +210,7 @@ def test_each_statement_is_a_sign_of_life():
     database.close()
 
 
-def test_slow_statements_are_counted_and_those_that_end_in_an_error(monkeypatch):
+def test_slow_and_failing_statements_are_counted(monkeypatch):
     counters = ProcessTable.create(None, 1, COLUMNS).counters(0)
     database = Database("sqlite://", Told())  # type: ignore[arg-type]
     database.transaction(lambda each: each.execution_options(skip_user_error_events=True))
@@ -237,7 +237,7 @@ LOST, DEADLOCK, SLOW, UNCLEAR = 2006, 1213, 1317, 1792
     [
         ([DEADLOCK], False, 2, 1, None),
         ([DEADLOCK] * 9, False, 5, 4, Unavailable),
-        ([LOST], False, 2, 0, None),  # the connection was closed while nobody used it
+        ([LOST], False, 2, 0, None),  # the connection was closed while idle
         ([LOST] * 2, False, 2, 0, Unavailable),
         ([SLOW], False, 2, 1, None),
         ([SLOW], True, 1, 0, TooSlow),
@@ -263,7 +263,7 @@ def test_what_went_wrong_by_chance_is_done_again(errors, asks, tries, repeated, 
     database.close()
 
 
-def test_after_two_seconds_nothing_is_done_again(monkeypatch):
+def test_no_retry_after_two_seconds(monkeypatch):
     monkeypatch.setattr(database_module, "REPEAT_S", -1.0)
     test_what_went_wrong_by_chance_is_done_again([DEADLOCK], False, 1, 0, Unavailable)
 
@@ -272,8 +272,8 @@ def lose_connection(_: Any) -> None:
     raise DBAPIError("COMMIT", {}, Exception(LOST, "words"))
 
 
-def test_what_may_have_been_written_is_not_written_again():
-    """A policy may take money off an account."""
+def test_commit_with_unknown_outcome_is_not_retried():
+    """A policy may be debiting an account."""
     database, done = Database("sqlite://", Told()), []  # type: ignore[arg-type]
     assert database.fetch(text("SELECT 1")) == [(1,)]
     event.listen(database.engine, "commit", lose_connection)
@@ -284,8 +284,8 @@ def test_what_may_have_been_written_is_not_written_again():
 
 
 @pytest.mark.parametrize("reading", [False, True])
-def test_the_time_that_one_query_had_is_not_that_of_the_next(monkeypatch, reading):
-    """SQLite looks at the clock in a BEGIN as well, once in some thousand."""
+def test_query_deadline_does_not_carry_over_to_next_query(monkeypatch, reading):
+    """SQLite occasionally checks the deadline during a BEGIN as well."""
     monkeypatch.setattr(database_module, "SQLITE_STEPS", 1)
     database = Database("sqlite://", Told(), reading)  # type: ignore[arg-type]
     monkeypatch.setattr(time, "monotonic", lambda: 100.0)
@@ -303,8 +303,8 @@ def test_the_time_that_one_query_had_is_not_that_of_the_next(monkeypatch, readin
     database.close()
 
 
-def test_who_loses_again_and_again_pauses_ever_longer_and_by_chance(monkeypatch):
-    """Or two servers that lock each other's rows meet each time."""
+def test_repeated_deadlocks_use_jittered_exponential_backoff(monkeypatch):
+    """Otherwise two servers that lock each other's rows would collide every time."""
     draws, pauses = iter((1.0, 1.0, 0.5, 1.0, 1.0)), []
     monkeypatch.setattr("random.random", lambda: next(draws))
     monkeypatch.setattr(time, "sleep", pauses.append)
@@ -313,9 +313,7 @@ def test_who_loses_again_and_again_pauses_ever_longer_and_by_chance(monkeypatch)
 
 
 @pytest.mark.parametrize(("unused_s", "connections"), [(29, 1), (31, 2)])
-def test_a_connection_that_a_firewall_may_have_forgotten_is_not_tried(
-    monkeypatch, unused_s, connections
-):
+def test_long_idle_connection_is_replaced(monkeypatch, unused_s, connections):
     database, made = Database("sqlite://", Told()), []  # type: ignore[arg-type]
     event.listen(database.engine, "connect", lambda *_: made.append(1))
     for now in (1_000, 1_020, 1_020 + unused_s):
@@ -325,13 +323,13 @@ def test_a_connection_that_a_firewall_may_have_forgotten_is_not_tried(
     database.close()
 
 
-def test_a_server_that_has_fallen_silent_is_not_waited_for_twice(monkeypatch):
-    """The process would be taken for hung."""
+def test_unresponsive_server_is_not_waited_for_twice(monkeypatch):
+    """The process would be considered hung."""
     monkeypatch.setattr(database_module, "CONNECT_S", 0)
     test_what_went_wrong_by_chance_is_done_again([LOST], False, 1, 0, Unavailable)
 
 
-def test_a_file_survives_a_power_cut_and_has_one_writer(tmp_path):
+def test_sqlite_file_is_durable_and_has_one_writer(tmp_path):
     file, log = tmp_path / "a.db", Told()
     database, other = Database(f"sqlite:///{file}", log), sqlite3.connect(file, timeout=0)  # type: ignore[arg-type]
     names = ("journal_mode", "synchronous", "busy_timeout")
@@ -362,13 +360,13 @@ def test_a_file_survives_a_power_cut_and_has_one_writer(tmp_path):
         ),
     ],
 )
-def test_a_url_may_say_how_long_its_server_takes(monkeypatch, kind, more, given):
-    longer = {"longest_s": 7} if more else {}  # as `sipherd db` has it
+def test_url_may_override_timeouts(monkeypatch, kind, more, given):
+    longer = {"longest_s": 7} if more else {}  # as `sipherd db` sets it
     engine, found = make_engine(make_url(f"{kind}://127.0.0.1/x?{more}"), **longer), {}
 
     def connect(*_: Any, **how: Any) -> None:
         found.update(how or _[-1])
-        raise ConnectionError  # nobody is called
+        raise ConnectionError  # never actually connect
 
     def connect_mortal(made: type[MortalConnection], **how: Any) -> None:
         connect(**how, longest_s=made.longest_s)
@@ -378,7 +376,8 @@ def test_a_url_may_say_how_long_its_server_takes(monkeypatch, kind, more, given)
     with pytest.raises(ConnectionError):
         engine.connect()
     assert given.items() <= found.items()
-    if "postgresql" in kind:  # which would refuse the one, and pgbouncer lose the other
+    # PostgreSQL would reject the one option, and pgbouncer would lose the other
+    if "postgresql" in kind:
         assert ("read_timeout" in found, found["prepare_threshold"]) == (False, None)
         begun: list[str] = []
         engine.dispatch.begin(SimpleNamespace(exec_driver_sql=begun.append))
@@ -387,7 +386,7 @@ def test_a_url_may_say_how_long_its_server_takes(monkeypatch, kind, more, given)
         assert found["write_timeout"] == longer.get("longest_s", 4)
 
 
-def test_postgresql_is_told_its_limits_in_each_transaction():
+def test_postgresql_timeouts_are_set_in_each_transaction():
     engine, told = make_engine(make_url("postgresql+psycopg://h/x"), reading=True), []
     engine.dispatch.begin(SimpleNamespace(exec_driver_sql=told.append))
     assert told[0].split("; SET LOCAL ") == [
@@ -406,7 +405,7 @@ def test_postgresql_is_told_its_limits_in_each_transaction():
         ("mariadb://h/x", 2.5, "SESSION sql_select_limit = 7, SESSION max_statement_time = 2.5"),
     ],
 )
-def test_each_kind_of_server_is_told_in_its_words_how_long_a_query_may_take(url, seconds, limit):
+def test_query_timeout_uses_syntax_of_each_server(url, seconds, limit):
     database, told = Database(url, Told()), []  # type: ignore[arg-type]
     connection: Any = SimpleNamespace(dialect=database.engine.dialect, exec_driver_sql=told.append)
     connection.connection = SimpleNamespace(driver_connection=None)
@@ -422,7 +421,7 @@ def test_each_kind_of_server_is_told_in_its_words_how_long_a_query_may_take(url,
         ("8.4.2", True, "TRANSACTION READ ONLY"),
     ],
 )
-def test_mysql_is_told_to_keep_no_rows_locked_or_to_change_none(server, reading, setting):
+def test_mysql_session_gets_lock_timeouts_or_read_only_mode(server, reading, setting):
     engine, told = make_engine(make_url("mysql://h/x"), reading), []
     cursor = nullcontext(SimpleNamespace(execute=told.append))
     *_, ours = engine.pool.dispatch.connect
@@ -431,10 +430,11 @@ def test_mysql_is_told_to_keep_no_rows_locked_or_to_change_none(server, reading,
 
 
 @pytest.mark.parametrize(("ends", "words"), [(False, "no answer within 0.01 s"), (True, "closed")])
-def test_a_postgresql_that_falls_silent_is_given_up(ends, words):
+def test_unresponsive_postgresql_connection_is_closed(ends, words):
     def let_in() -> None:
         peers.append(listener.accept()[0])
-        peers[0].sendall(b"R\0\0\0\x08\0\0\0\0" + b"Z\0\0\0\x05I")  # logged in, ready
+        # AuthenticationOk, ReadyForQuery
+        peers[0].sendall(b"R\0\0\0\x08\0\0\0\0" + b"Z\0\0\0\x05I")
 
     with socket.create_server(("127.0.0.1", 0)) as listener:
         peers: list[socket.socket] = []
@@ -449,8 +449,8 @@ def test_a_postgresql_that_falls_silent_is_given_up(ends, words):
     assert connection.closed, "its answer would be taken for that to the next question"
 
 
-def test_a_value_that_the_driver_cannot_send_is_refused_as_by_the_database():
-    """Or whoever dials thirty digits ends the thread that asks for policies."""
+def test_value_that_driver_cannot_send_raises_bad_statement():
+    """Otherwise dialling thirty digits would kill the thread that runs policy queries."""
     database = Database("sqlite://", Told())  # type: ignore[arg-type]
     with pytest.raises(BadStatement, match="too large"):
         database.fetch(text("SELECT :digits"), digits=10**30)
@@ -461,7 +461,7 @@ def test_a_value_that_the_driver_cannot_send_is_refused_as_by_the_database():
 
 
 @pytest.mark.parametrize("kind", [{"of_policies": True}, {"reading": True}, {}])
-def test_an_unclear_error_is_the_fault_of_a_policy_or_of_the_database(kind):
+def test_ambiguous_error_blames_policy_statement_or_database(kind):
     database = Database("sqlite://", Told(), **kind)  # type: ignore[arg-type]
 
     def work(_: Any) -> None:

@@ -1,4 +1,4 @@
-"""What people read of a command's result."""
+"""Tests for the human-readable formatting of command results."""
 
 import json
 
@@ -47,11 +47,11 @@ CONTACTS = [{"Contact": "sip:a@b", "Expires": 3}, {"Contact": "sip:alice@b", "Ex
         ({"User-Agent": "\x1b[2Jphone\n"}, ["User-Agent  \\x1b[2Jphone\\n"]),
     ],
 )
-def test_a_result_is_lines_and_columns(result, lines):
+def test_result_is_formatted_as_lines_and_columns(result, lines):
     assert list(lines_of(result)) == lines
 
 
-def test_a_dump_is_a_line_for_each_contact():
+def test_dump_has_one_line_per_contact():
     there = {"Contact": "sip:a@example.com@10.0.0.1;ob", "Expires": 3, "User-agent": "x"}
     behind = {**there, "Received": "sip:192.0.2.1:1024"}
     phones = [{"AOR": "alice", "Contacts": [there, behind]}, {"AOR": "bob"}]
@@ -60,7 +60,7 @@ def test_a_dump_is_a_line_for_each_contact():
     assert [row["AOR"] for row in rows] == ["alice", "alice", "bob"]
 
 
-def test_the_longest_columns_are_cut_where_a_line_has_no_room():
+def test_longest_columns_are_truncated_to_fit_width():
     assert list(lines_of(fitted(CONTACTS, 20))) == list(lines_of(CONTACTS))
     lines = list(lines_of(fitted([*CONTACTS, {"Contact": "sip:b@" + 99 * "c", "Expires": 7}], 20)))
     assert [len(line) for line in lines] == [20] * 4
@@ -75,7 +75,7 @@ def test_the_longest_columns_are_cut_where_a_line_has_no_room():
 STEERING = "\x1b[2J\x7f\x9b2J\u202e\u2028\U000e0001"
 
 
-def test_json_steers_no_terminal_and_keeps_its_meaning():
+def test_json_escapes_control_characters_without_changing_value():
     said = {"agent": STEERING, "name": "Zoë \N{BLACK TELEPHONE}"}
     written = plain_json(json.dumps(said, ensure_ascii=False, indent=2).encode())
     assert json.loads(written) == said

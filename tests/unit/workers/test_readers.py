@@ -1,4 +1,4 @@
-"""What root prepares for a server of another user."""
+"""Tests for files that root prepares for a server that runs as another user."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="only root can give fi
 
 @pytest.fixture
 def folder() -> Iterator[Path]:
-    """The runtime folder of a server that runs as nobody; pytest's own are private to root."""
+    """Yield a runtime directory owned by user `nobody`; pytest's own are private to root."""
     with tempfile.TemporaryDirectory() as outer:
         Path(outer).chmod(0o755)
         made = Path(outer, "var")
@@ -33,7 +33,7 @@ def folder() -> Iterator[Path]:
         yield made
 
 
-def test_files_that_the_server_cannot_read_are_named(folder, capsys):
+def test_files_unreadable_by_server_user_are_reported(folder, capsys):
     file, script = folder.parent / "s.toml", folder.parent / "policy.py"
     script.write_text("async def on_request(request): pass\n")
     file.write_text('[routing]\nscript = "policy.py"\n')
@@ -58,7 +58,7 @@ def test_files_that_the_server_cannot_read_are_named(folder, capsys):
     assert os.access(script, os.R_OK, effective_ids=True)
 
 
-def test_every_file_that_it_reads_is_looked_at(folder):
+def test_every_configured_file_is_checked_for_readability(folder):
     names = "s.toml a.py a.crt a.key b.pem trunks.pem carriers.pem AuthKey_A.p8 google.json n.key"
     files = [folder.parent / name for name in names.split()]
     for each in files:
@@ -75,7 +75,7 @@ def test_every_file_that_it_reads_is_looked_at(folder):
     assert hidden_from_server(config) == []
 
 
-def test_music_has_to_be_where_its_engine_is(folder):
+def test_music_file_must_exist_when_media_relay_is_local(folder):
     file, music = folder.parent / "s.toml", folder.parent / "waiting.wav"
     told = []
     for engine in ("192.0.2.7", '192.0.2.7", "1 == 127.0.0.1:2223=2'):
@@ -84,21 +84,21 @@ def test_music_has_to_be_where_its_engine_is(folder):
     assert told == [[], [f"[media] music: there is no {music} on this machine"]]
     music.touch()
     assert list(missing_music(load(file))) == []
-    for odd in ("", "x" * 300):  # whatever else is wrong, the engine says
+    for odd in ("", "x" * 300):  # other problems are left for the media relay to report
         file.write_text(f'[media]\nrtpengine = ["127.0.0.1"]\nmusic = "{odd}"')
         assert list(missing_music(load(file))) == []
 
 
-def test_a_new_database_belongs_to_the_owner_of_its_folder(folder):
+def test_new_database_belongs_to_owner_of_its_directory(folder):
     file = folder / "sipherd.db"
     setup.create(f"sqlite:///{file}")
     assert (file.stat().st_uid, file.stat().st_gid) == (NOBODY, NOBODY)
     os.chown(file, 0, 0)
     setup.create(f"sqlite:///{file}")
-    assert file.stat().st_uid == 0  # one that was there is left alone
+    assert file.stat().st_uid == 0  # an existing file is left alone
 
 
-def test_a_folder_that_root_has_served_in(folder):
+def test_directory_with_files_of_root_is_rejected(folder):
     (folder / LOCK).touch(0o600)
     os.seteuid(NOBODY)
     try:

@@ -1,4 +1,4 @@
-"""Each rule for settings refuses what breaks it, and nothing beside that."""
+"""Tests that each validation rule rejects invalid settings and accepts similar valid ones."""
 
 from __future__ import annotations
 
@@ -32,17 +32,17 @@ CALLS = "[dialog]\nenabled = true\n"
 
 
 def redis(place: str) -> str:
-    """A store at another place."""
+    """Return a [storage] section with a Redis URL that points at `place`."""
     return REDIS.replace("//h", f"//{place}")
 
 
 def engine(address: str) -> str:
-    """A media engine."""
+    """Return a [media] section with one media relay."""
     return f'[media]\nrtpengine = ["{address}"]'
 
 
 def peers(count: int) -> str:
-    """A cluster with so many other nodes."""
+    """Return a [cluster] section with `count` peers."""
     listed = ", ".join(f'{n} = "tcp://127.0.0.{n}"' for n in range(2, count + 2))
     return f"{NODE}{PAIR.partition('peers')[0]}peers = {{ {listed} }}\n"
 
@@ -256,7 +256,7 @@ RULES = [
 
 
 @pytest.mark.parametrize(("text", "words", "right"), RULES, ids=[words for _, words, _ in RULES])
-def test_a_rule(tmp_path, text, words, right):
+def test_rule_rejects_invalid_and_accepts_valid_config(tmp_path, text, words, right):
     (found,) = mistakes(tmp_path, text)
     assert words in found
     assert not found.endswith("."), "a sentence has one full stop"
@@ -273,7 +273,7 @@ def test_a_rule(tmp_path, text, words, right):
         ("[cluster]\nprovisioned = ['{}']", 64, "_"),
     ],
 )
-def test_names_have_letters_digits_and_a_few_signs(text, longest, signs):
+def test_names_allow_letters_digits_and_some_punctuation(text, longest, signs):
     def is_taken(name: str) -> bool:
         try:
             Config.model_validate(tomllib.loads(text.format(name)))
@@ -286,7 +286,7 @@ def test_names_have_letters_digits_and_a_few_signs(text, longest, signs):
     assert taken == {*ascii_letters, *digits, *signs}
 
 
-def test_a_domain_has_labels_that_begin_and_end_with_a_letter_or_digit():
+def test_domain_labels_begin_and_end_with_letter_or_digit():
     for name in map("".join, chain.from_iterable(product("A-_.", repeat=n) for n in range(1, 6))):
         labels = name.removesuffix(".").split(".")
         if all(label[:1] + label[-1:] == "AA" for label in labels):

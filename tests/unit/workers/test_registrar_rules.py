@@ -1,4 +1,4 @@
-"""What the registrar's rules take from the machine."""
+"""Tests for the registrar rules that are derived from the host and the configuration."""
 
 import random
 import socket
@@ -21,7 +21,7 @@ from workers.settings.registrar_rules import (
 from workers.settings.sections import Config
 
 
-def test_it_serves_all_names_and_addresses_by_which_others_know_it(child, tmp_path, monkeypatch):
+def test_registrar_serves_all_host_names_and_advertised_addresses(child, tmp_path, monkeypatch):
     hosts = tmp_path / "hosts"
     hosts.write_text(
         "192.0.2.6 Sip1.example.com sip1 # sip2\n\n192.0.2.7 SIP1 other.example.com\n"
@@ -54,7 +54,7 @@ def test_it_serves_all_names_and_addresses_by_which_others_know_it(child, tmp_pa
         ({"cluster": {"bind": "tcp://127.0.0.1", "peers": {2: "tcp://127.0.0.2"}}}, True),
     ],
 )
-def test_removals_are_remembered_where_somebody_else_has_the_phones(given, replicated):
+def test_tombstones_are_kept_when_bindings_are_shared(given, replicated):
     tags = {"location": {"sharing_tag": "vip"}, "dialog": {"sharing_tag": "other"}}
     config = Config.model_validate({"node": {"id": 9}, **given, **tags})
     options = options_of(config)
@@ -62,7 +62,7 @@ def test_removals_are_remembered_where_somebody_else_has_the_phones(given, repli
     assert options == dict(config.registrar) | others | {"replicated": replicated}
 
 
-def test_how_phones_are_woken():
+def test_push_rules_follow_settings():
     push = {"url": "http://192.0.2.9/push", "services": ["fcm"], "seconds": 9, "max_expires": 7_000}
     config = Config.model_validate({"push": push})
     assert push_rules_of(config) == PushRules((b"fcm",), 7_000, 9.0)

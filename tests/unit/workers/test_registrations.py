@@ -1,4 +1,4 @@
-"""When accounts at carriers are registered, and when no longer."""
+"""Tests for when trunks are registered and unregistered at carriers."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def described(**member: object) -> Groups:
 
 
 class Keeper:
-    """The timekeeper's part, and what it has told the workers."""
+    """The timekeeper's trunk registration logic, with the requests it sent to workers."""
 
     def __init__(self, child: Child) -> None:
         self.table = child.tables.gateways
@@ -51,7 +51,7 @@ class Keeper:
         self.is_heard = True
 
     def look(self, groups: Groups, seconds: int = 1, acts: bool = True) -> list[tuple[str, int]]:
-        """Time passes; who is registered then, and for how long."""
+        """Advance time; return the AoR and expiry of each REGISTER that is then requested."""
         self.wall += seconds
         self.said.clear()
         self.registrations.look(groups, acts, self.wall)
@@ -81,7 +81,7 @@ def make(child: Child, monkeypatch: pytest.MonkeyPatch) -> Callable[[], Keeper]:
 
 @pytest.fixture
 def keeper(make: Callable[[], Keeper]) -> Keeper:
-    """One whose gateway is registered for 300 seconds."""
+    """Return a keeper whose trunk is registered for 300 seconds."""
     keeper = make()
     assert keeper.look(described()) == [("sip:us@192.0.2.50", 300)]
     assert keeper.said[0].entry.registrar == "sip:192.0.2.50"
@@ -90,7 +90,7 @@ def keeper(make: Callable[[], Keeper]) -> Keeper:
     return keeper
 
 
-def test_it_is_renewed_before_its_time_is_over(keeper: Keeper) -> None:
+def test_registration_is_refreshed_before_expiry(keeper: Keeper) -> None:
     first = keeper.said[0]
     assert keeper.look(described(), 260) == []
     assert keeper.look(described(), 20) == [("sip:us@192.0.2.50", 300)]
@@ -100,7 +100,7 @@ def test_it_is_renewed_before_its_time_is_over(keeper: Keeper) -> None:
     assert keeper.look(described(), 0) == [], "half its time is left"
 
 
-def test_it_is_registered_where_it_says_and_if_it_wants_to_be(make: Callable[[], Keeper]) -> None:
+def test_registration_is_optional_and_uses_configured_registrar(make: Callable[[], Keeper]) -> None:
     keeper = make()
     assert keeper.look(described(register_seconds=0)) == []
     keeper.look(described(registrar="sip:192.0.2.60"))
@@ -108,14 +108,14 @@ def test_it_is_registered_where_it_says_and_if_it_wants_to_be(make: Callable[[],
     assert (entry.registrar, entry.uri) == ("sip:192.0.2.60", "sip:192.0.2.50")
 
 
-def test_a_short_one_is_renewed_two_seconds_before(keeper: Keeper) -> None:
+def test_short_registration_is_refreshed_two_seconds_before_expiry(keeper: Keeper) -> None:
     keeper.look(described(), 270)
     keeper.registered(10)
     assert keeper.look(described(), 7) == []
     assert keeper.look(described(), 1) == [("sip:us@192.0.2.50", 300)]
 
 
-def test_after_a_failure_it_is_tried_again_and_knows_how_often(keeper: Keeper) -> None:
+def test_failed_registration_is_retried_with_attempt_count(keeper: Keeper) -> None:
     for attempt in (2, 3):
         keeper.table.put(keeper.row, REGISTRATION, REGISTRAR_ERROR)
         assert keeper.look(described(), 59) == []
@@ -126,7 +126,7 @@ def test_after_a_failure_it_is_tried_again_and_knows_how_often(keeper: Keeper) -
     assert keeper.said[0].attempt == 1, "of another account"
 
 
-def test_who_died_before_there_was_an_answer_is_given_up_later(make: Callable[[], Keeper]) -> None:
+def test_registration_without_result_is_retried_after_timeout(make: Callable[[], Keeper]) -> None:
     keeper = make()
     assert len(keeper.look(described())) == 1
     keeper.table.put_time(keeper.row, REGISTERED_AT, keeper.wall)
@@ -134,7 +134,7 @@ def test_who_died_before_there_was_an_answer_is_given_up_later(make: Callable[[]
     assert len(keeper.look(described())) == 1
 
 
-def test_a_worker_that_does_not_hear_is_told_once_more(make: Callable[[], Keeper]) -> None:
+def test_request_is_repeated_if_worker_did_not_accept_it(make: Callable[[], Keeper]) -> None:
     keeper = make()
     keeper.is_heard = False
     assert keeper.look(described()) == []
@@ -143,13 +143,13 @@ def test_a_worker_that_does_not_hear_is_told_once_more(make: Callable[[], Keeper
     assert keeper.look(described()) == [("sip:us@192.0.2.50", 300)]
 
 
-def test_what_another_node_has_taken_over_is_its_own(keeper: Keeper) -> None:
+def test_backup_node_neither_registers_nor_unregisters(keeper: Keeper) -> None:
     assert keeper.look(described(), acts=False) == []
     assert keeper.table.get(keeper.row, REGISTRATION) == NOT_REGISTERED
     assert keeper.look(described(gone=True), acts=False) == []
 
 
-def test_a_tag_of_its_own_says_which_node_registers(
+def test_trunk_sharing_tag_selects_registering_node(
     child: Child, make: Callable[[], Keeper]
 ) -> None:
     page = child.tables.cluster = ClusterPage.create(None, 1, ("trunks",))
@@ -164,7 +164,7 @@ def test_a_tag_of_its_own_says_which_node_registers(
     assert len(keeper.look(described(uri="sip:192.0.2.51"), acts=True)) == 2, "without a tag"
 
 
-def test_many_are_registered_a_part_at_a_time(make: Callable[[], Keeper]) -> None:
+def test_many_trunks_are_registered_in_batches(make: Callable[[], Keeper]) -> None:
     keeper = make()
     members = {f"g{number}": NORTH for number in range(60)}
     many = groups_of({"trunk": GatewaySetSettings.model_validate({"members": members})}, {})
@@ -177,7 +177,7 @@ def test_many_are_registered_a_part_at_a_time(make: Callable[[], Keeper]) -> Non
     assert len(keeper.look(described(gone=True))) == 59, "all that a reload takes away"
 
 
-def test_another_provider_is_registered_at_once_and_the_old_one_left(keeper: Keeper) -> None:
+def test_changed_provider_unregisters_old_and_registers_new(keeper: Keeper) -> None:
     other, before = described(uri="sip:198.51.100.7"), keeper.said[0].cseq
     assert keeper.look(other) == [("sip:us@192.0.2.50", 0), ("sip:us@198.51.100.7", 300)]
     assert keeper.said[0].entry.uri == "sip:192.0.2.50"
@@ -185,21 +185,21 @@ def test_another_provider_is_registered_at_once_and_the_old_one_left(keeper: Kee
     assert keeper.look(other) == []
 
 
-def test_who_has_the_same_account_stays_registered(keeper: Keeper) -> None:
+def test_unchanged_account_stays_registered(keeper: Keeper) -> None:
     assert keeper.look(described(calls=7, weight=2)) == []
 
 
-def test_another_password_is_tried_as_soon_as_a_worker_hears(keeper: Keeper) -> None:
+def test_new_password_is_tried_as_soon_as_worker_accepts_request(keeper: Keeper) -> None:
     keeper.is_heard = False
     keeper.look(described(password="y"))
     keeper.is_heard = True
     assert keeper.look(described(password="y")) == [("sip:us@192.0.2.50", 300)]
 
 
-def test_a_restart_knows_another_provider_by_what_is_stored(
+def test_changed_provider_is_detected_after_restart(
     child: Child, keeper: Keeper, make: Callable[[], Keeper]
 ) -> None:
-    """And begins with a Call-ID of its own, for it may have lost its numbers."""
+    """A new Call-ID is used, because the CSeq numbers may have been lost."""
     keeper.registered(300)
     child.tables.slots.claim(0, 1, "supervisor", 2_000)
     assert make().look(described()) == []
@@ -208,7 +208,7 @@ def test_a_restart_knows_another_provider_by_what_is_stored(
     assert later.said[0].call_id != keeper.said[0].call_id
 
 
-def test_what_is_switched_off_is_unregistered_and_comes_back(keeper: Keeper) -> None:
+def test_disabled_trunk_is_unregistered_and_registered_when_enabled(keeper: Keeper) -> None:
     keeper.table.put(keeper.row, DISABLED, 1)
     assert keeper.look(described()) == [("sip:us@192.0.2.50", 0)]
     keeper.table.put(keeper.row, DISABLED, 0)
@@ -223,19 +223,19 @@ def test_what_is_switched_off_is_unregistered_and_comes_back(keeper: Keeper) -> 
     assert keeper.look(described()) == [("sip:us@192.0.2.50", 300)]
 
 
-def test_who_does_not_unregister_us_is_left_alone_once_its_time_is_over(
+def test_unregistering_stops_once_registration_has_expired(
     keeper: Keeper, make: Callable[[], Keeper]
 ) -> None:
     keeper.table.put(keeper.row, DISABLED, 1)
-    later = make()  # after a death
+    later = make()  # after a crash
     later.wall = keeper.wall
     said = [later.look(described(), 100) for _ in range(4)]
     assert said == [[("sip:us@192.0.2.50", 0)]] * 2 + [[]] * 2
     assert keeper.table.get(keeper.row, REGISTRATION) == NOT_REGISTERED
 
 
-def test_what_was_registered_is_unregistered_again_when_that_fails(keeper: Keeper) -> None:
-    """Whatever the file says by now: after a minute, or later where nobody has said anything."""
+def test_failed_unregister_is_retried(keeper: Keeper) -> None:
+    """Whatever the current settings, it is retried after a minute, or later without a result."""
     keeper.table.put(keeper.row, DISABLED, 1)
     other, left = described(uri="sip:198.51.100.7"), [("sip:us@192.0.2.50", 0)]
     assert [keeper.look(other, seconds) for seconds in (1, 79, 1)] == [left, [], left]
@@ -245,13 +245,13 @@ def test_what_was_registered_is_unregistered_again_when_that_fails(keeper: Keepe
     assert keeper.look(other, 80) == [], "it has worked"
 
 
-def test_what_is_no_longer_described_is_unregistered(keeper: Keeper) -> None:
+def test_removed_trunk_is_unregistered(keeper: Keeper) -> None:
     assert keeper.look(described(gone=True)) == [("sip:us@192.0.2.50", 0)]
     assert keeper.look(described(gone=True)) == []
     assert keeper.look(described()) == [("sip:us@192.0.2.50", 300)]
 
 
-def test_the_first_row_is_as_good_as_any_and_each_node_has_its_own_call_id(
+def test_first_table_row_works_and_each_node_has_own_call_id(
     child: Child, make: Callable[[], Keeper]
 ) -> None:
     call_ids = set()
@@ -265,7 +265,7 @@ def test_the_first_row_is_as_good_as_any_and_each_node_has_its_own_call_id(
     assert len(call_ids) == 2
 
 
-def test_an_account_is_registered_where_and_as_its_section_says() -> None:
+def test_aor_and_registrar_follow_from_gateway_settings() -> None:
     said = {"registrar": "sip:reg.example", "contact": "sip:us@192.0.2.100", "aor": "sip:us@a.b"}
     for given, wanted in (
         (said, said),

@@ -1,7 +1,7 @@
-"""A running server of each released version is taken over, and can be given back to it.
+"""Tests for upgrading from a running server of each released version, and rolling back.
 
-`tests/released/running-*.tar.xz` holds what such a server hands over (state.json), the shared files
-that it had, and its configuration: three phones, a call, a database, another node.
+`tests/released/running-*.tar.xz` holds the state that such a server hands over (state.json), its
+shared files and its configuration: three phones, a call, a database and a peer node.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ def child_specs(config: Config) -> list[ChildSpec]:
 
 
 class Running:
-    """What a released server hands over, with descriptors of this process."""
+    """Recorded upgrade state of a released server, with descriptors opened in this process."""
 
     def __init__(self, archive: Path, folder: Path) -> None:
         folder.mkdir()
@@ -113,7 +113,7 @@ def take_over(
     return resources, adopt_family(running.state, specs)
 
 
-def test_it_is_taken_over_with_all_that_it_has(running):
+def test_upgrade_adopts_all_tables_and_children(running):
     config = running.config
     resources, family = take_over(running, config, child_specs(config))
     tables = resources.tables
@@ -127,7 +127,7 @@ def test_it_is_taken_over_with_all_that_it_has(running):
     assert {slot.spec.role for slot in family.slots if slot.pid} == roles
 
 
-def test_it_is_given_back_in_its_own_words(running):
+def test_rollback_state_uses_format_of_released_version(running):
     config = running.config
     resources, family = take_over(running, config, child_specs(config))
     now = state_of(resources, family, reload_asked=False)
@@ -144,16 +144,16 @@ def test_it_is_given_back_in_its_own_words(running):
         assert (old["role"], old["pid"], old["row"]) == (new["role"], new["pid"], new["row"])
 
 
-def test_it_can_take_over_again(running):
-    """It refuses to, where it is told of a counter that it lacks."""
+def test_released_version_can_take_over_again(running):
+    """The released version refuses if the state names a counter that it lacks."""
     config = running.config
     now = state_of(*take_over(running, config, child_specs(config)), reload_asked=True)
     assert now.reload_asked
     assert now.counters == tuple(running.form["counters"][: len(now.counters)])
 
 
-def test_what_is_new_is_made(running, monkeypatch):
-    """A file, a kind of process and counters that the released version does not have."""
+def test_upgrade_creates_what_released_version_lacks(running, monkeypatch):
+    """The additions are a shared file, a process role and counters."""
     config = running.config
     added = SharedFile("further", "further.state", made, by(shared_files.Page))
     monkeypatch.setattr(shared_files, "Tables", WithMore)
@@ -175,7 +175,7 @@ def test_what_is_new_is_made(running, monkeypatch):
     assert back.counters == running.state.counters
 
 
-def test_tables_of_the_policy_come_with_an_upgrade_and_stay(running):
+def test_policy_tables_are_created_by_upgrade_and_inherited(running):
     tables = {"notes": TableSettings(capacity=100)}
     config = running.config.model_copy(update={"tables": tables})
     resources, family = take_over(running, config, child_specs(config))

@@ -1,4 +1,4 @@
-"""Editions: offered, answered by everybody, taken by all or none."""
+"""Tests for reloads: a configuration revision is applied by all processes or by none."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ CODE, NEW_CODE = marshal.dumps("policy"), marshal.dumps("another policy")
 
 
 class World:
-    """A supervisor's reload with two processes, and all that it asks the system for."""
+    """The supervisor's reload logic with two fake children and a fake OS."""
 
     def __init__(self) -> None:
         self.board = RevisionBoard()
@@ -66,7 +66,7 @@ class World:
         self.slots = [slot(1), slot(2)]
         self.children = [Process(self.board, 1), Process(self.board, 2)]
         self.lineage = ProgramHistory()
-        self.generations = SimpleNamespace(  # of which nothing is wanted here
+        self.generations = SimpleNamespace(  # a stub: no new workers are needed here
             idle=True,
             wanted=2,
             coming=None,
@@ -106,13 +106,13 @@ class World:
         self.changes.tick(self.now)
 
     def answers(self, *some: Process) -> None:
-        """All processes, or some, look at what is offered, then the supervisor at what they say."""
+        """Run some or all children on the offer, then the supervisor on their replies."""
         for child in some or self.children:
             child.look()
         self.tick()
 
     def tried(self, found: ConfigRevision | None, status: int = 0, said: bytes = b"") -> None:
-        """Ask for a reload whose trial comes to this verdict."""
+        """Request a reload whose trial run ends with this result."""
         self.changes.reload()
         self.tick()
         if found is not None:
@@ -131,7 +131,7 @@ class World:
 
 
 class Process:
-    """What a child is to its Taker."""
+    """Fake child process, as its `RevisionFollower` sees it."""
 
     def __init__(self, board: RevisionBoard, row: int) -> None:
         self.config = OLD
@@ -150,7 +150,7 @@ class Process:
         return None if self.is_busy else self.commit
 
     def commit(self) -> None:
-        self.commits += self.config is not OLD  # it finds what holds from now on
+        self.commits += self.config is not OLD  # the new configuration must already be in place
 
     def look(self) -> None:
         self.taker.look(self)  # type: ignore[arg-type]
@@ -161,8 +161,8 @@ def slot(row: int) -> Slot:
     return Slot(spec, 0, row, image=1, pid=row)  # type: ignore[arg-type]
 
 
-def test_what_the_supervisor_does_by_a_new_edition(child):
-    """Pipes of the file are listed, and all processes log by the new level."""
+def test_supervisor_applies_new_revision(child):
+    """Configured pipes are declared, and all processes use the new log level."""
     held: Any = SimpleNamespace(config=child.config, tables=child.tables, log_output=child)
     settings = {"log": {"level": "error"}, "ratelimit": {"pipes": [{"name": "new", "limit": 3}]}}
     Resources.take_over(held, ConfigRevision(Config.model_validate(settings), NEW_CODE))
@@ -173,7 +173,7 @@ def test_what_the_supervisor_does_by_a_new_edition(child):
     assert child.page.level(5) == LEVELS["debug"], "a command has set it since"
 
 
-def test_an_edition_is_taken_by_all_at_once():
+def test_revision_is_committed_once_all_children_accept():
     world = World()
     first, second = world.children
     world.tried(ConfigRevision(NEW, NEW_CODE))
@@ -182,7 +182,7 @@ def test_an_edition_is_taken_by_all_at_once():
     assert (world.config, first.config, world.board.holds) == (OLD, OLD, 1)
     world.answers(second)
     assert world.config == NEW
-    assert first.config is OLD  # until it looks
+    assert first.config is OLD  # until it polls
     for child in world.children:
         child.look()
         child.look()
@@ -191,8 +191,8 @@ def test_an_edition_is_taken_by_all_at_once():
     assert world.said == [("reloaded", {"edition": 2, "changed": "registrar.max_contacts,policy"})]
 
 
-def test_of_very_many_changes_the_first_are_named():
-    """All of them would not fit into the page on which it is told."""
+def test_long_list_of_changes_is_truncated():
+    """The full list would not fit into the shared status page."""
     world, names = World(), [f"customer-{number:03}".ljust(64, "x") for number in range(500)]
     config = Config.model_validate({"gateways": {name: {} for name in names}})
     world.tried(ConfigRevision(config, NEW_CODE))
@@ -201,7 +201,7 @@ def test_of_very_many_changes_the_first_are_named():
     assert ReloadOutcome.read(world.tables.reloads) == (1, 1, 2, told, [])
 
 
-def test_one_that_cannot_take_it_keeps_all_from_it():
+def test_one_rejecting_child_fails_reload_for_all():
     world = World()
     world.children[1].willing = False
     world.tried(ConfigRevision(NEW, CODE))
@@ -215,7 +215,7 @@ def test_one_that_cannot_take_it_keeps_all_from_it():
     assert ReloadOutcome.read(world.tables.reloads).edition == 1, "which goes on"
 
 
-def test_one_that_needs_time_has_all_wait():
+def test_reload_waits_for_slow_child():
     world = World()
     first, second = world.children
     second.is_busy = True
@@ -229,7 +229,7 @@ def test_one_that_needs_time_has_all_wait():
     assert (second.config, second.commits, world.config) == (NEW, 1, NEW)
 
 
-def test_one_that_does_not_answer_keeps_all_from_it():
+def test_unresponsive_child_fails_reload_for_all():
     world = World()
     first, second = world.children
     world.tried(ConfigRevision(NEW, CODE))
@@ -239,11 +239,11 @@ def test_one_that_does_not_answer_keeps_all_from_it():
     world.tick(2)
     assert world.reasons == [f"process 2 did not answer within {PATIENCE_S:.0f} s"]
     first.look()
-    second.look()  # too late: it is withdrawn
+    second.look()  # too late: the offer has been withdrawn
     assert (first.commits, second.commits, second.config) == (0, 0, OLD)
 
 
-def test_one_of_a_program_before_is_not_asked():
+def test_child_of_previous_program_is_not_asked():
     world = World()
     world.slots[1].image = 0
     world.tried(ConfigRevision(NEW, CODE))
@@ -252,38 +252,38 @@ def test_one_of_a_program_before_is_not_asked():
     assert world.said[-1] == ("older process keeps its settings", {"what": "process 2"})
     world.tried(ConfigRevision(NEW, NEW_CODE))
     world.answers(world.children[0])
-    assert world.said[-1][0] == "reloaded"  # it has none that are others now
+    assert world.said[-1][0] == "reloaded"  # no warning, because no setting has changed
     world.slots[1].leaving = True
     world.tried(ConfigRevision(OLD, NEW_CODE))
     world.answers(world.children[0])
-    assert world.said[-1][0] == "reloaded"  # it ends with the calls that it has
+    assert world.said[-1][0] == "reloaded"  # no warning, because it exits when its calls end
     world.slots[1].leaving, world.slots[1].pid = False, 0
     world.tried(ConfigRevision(NEW, NEW_CODE))
     world.answers(world.children[0])
-    assert world.said[-1][0] == "reloaded"  # its successor will be ours
+    assert world.said[-1][0] == "reloaded"  # no warning, because its replacement runs this program
     assert ReloadOutcome.read(world.tables.reloads)[:3] == (4, 4, 5)
 
 
-def test_the_same_policy_in_other_bytes_is_no_change():
+def test_same_policy_in_different_encoding_is_no_change():
     world = World()
     world.tried(ConfigRevision(OLD, marshal.dumps("policy", 2)))
     world.answers()
     assert world.said == [("reloaded", {"edition": 2, "changed": "nothing"})]
 
 
-def test_what_the_system_refuses_on_the_way_refuses_the_reload():
+def test_os_error_during_reload_rejects_it():
     world = World()
     world.wake_all = partial(os.close, -1)
     world.tried(ConfigRevision(NEW, CODE))
     assert (world.reasons, world.config) == (["Bad file descriptor"], OLD)
 
 
-def test_who_is_forked_while_an_offer_is_open_answers_it():
+def test_child_forked_during_open_offer_replies_to_it():
     world = World()
     first, _ = world.children
     world.tried(ConfigRevision(NEW, CODE))
     first.look()
-    world.slots[1].pid = 0  # it has died
+    world.slots[1].pid = 0  # the child has crashed
     reborn = Process(world.board, 2)
     world.slots[1].pid = 3
     world.tick()
@@ -294,7 +294,7 @@ def test_who_is_forked_while_an_offer_is_open_answers_it():
     assert reborn.config == NEW
 
 
-def test_a_place_without_a_process_is_not_waited_for():
+def test_slot_without_process_is_not_waited_for():
     world = World()
     world.slots[1].pid = 0
     world.tried(ConfigRevision(NEW, CODE))
@@ -302,7 +302,7 @@ def test_a_place_without_a_process_is_not_waited_for():
     assert world.config == NEW
 
 
-def test_who_is_forked_after_an_offer_begins_with_what_holds():
+def test_child_forked_after_commit_starts_with_current_revision():
     world = World()
     world.tried(ConfigRevision(NEW, CODE))
     world.answers()
@@ -311,7 +311,7 @@ def test_who_is_forked_after_an_offer_begins_with_what_holds():
     assert (reborn.commits, world.board.active(2)) == (0, 2)
 
 
-def test_workers_made_for_a_revision_that_is_refused_are_given_up():
+def test_workers_started_for_rejected_revision_are_abandoned():
     world = World()
     given_up: list[str] = []
     world.children[1].willing = False
@@ -322,7 +322,7 @@ def test_workers_made_for_a_revision_that_is_refused_are_given_up():
     assert given_up == ["the reload was refused"]
 
 
-def test_an_offer_that_follows_a_refused_one_is_another():
+def test_offer_after_rejected_one_gets_new_number():
     world = World()
     second = world.children[1]
     second.willing = False
@@ -350,7 +350,7 @@ def test_an_offer_that_follows_a_refused_one_is_another():
         (NO_MEMORY, b"", ["there is not enough memory to try it"]),
     ],
 )
-def test_a_trial_that_fails_is_told(status, said, reasons):
+def test_failed_trial_is_logged(status, said, reasons):
     world = World()
     before = {*os.listdir("/proc/self/fd")}
     world.tried(None, status, said)
@@ -358,7 +358,7 @@ def test_a_trial_that_fails_is_told(status, said, reasons):
     assert world.board.offered == 1
 
 
-def test_a_trial_begins_when_workers_may_and_is_over_when_it_ends_whoever_holds_its_pipe():
+def test_trial_waits_for_idle_workers_and_ends_on_exit_despite_open_pipe():
     world = World()
     world.generations.idle = False
     world.changes.reload(), world.tick()
@@ -372,7 +372,7 @@ def test_a_trial_begins_when_workers_may_and_is_over_when_it_ends_whoever_holds_
     os.close(world.said_by_trial)
 
 
-def test_a_reload_that_ends_by_an_unexpected_error_is_not_the_last():
+def test_reload_works_again_after_unexpected_error():
     world = World()
     world.fork_fails = ValueError("?")
     with pytest.raises(ValueError, match=r"\?"):
@@ -382,8 +382,8 @@ def test_a_reload_that_ends_by_an_unexpected_error_is_not_the_last():
     assert world.config == NEW
 
 
-def test_who_waits_for_a_reload_is_told_of_the_first_mistakes():
-    """However many there are, and however long: they have a page of shared memory."""
+def test_reload_command_receives_first_errors():
+    """The errors are limited in number and length, because they share one page of memory."""
     world = World()
     world.tried(
         None, ExitCode.CONFIG_ERROR, b"".join(b"%d%b\n" % (n, b"x" * 2_000) for n in range(30))
@@ -408,7 +408,7 @@ def test_who_waits_for_a_reload_is_told_of_the_first_mistakes():
     ],
 )
 @pytest.mark.parametrize("where", ["memory.bound", "read_revision"])
-def test_whatever_fails_in_a_trial_is_a_verdict(where, error, status, said, monkeypatch):
+def test_any_failure_in_trial_gives_an_exit_status(where, error, status, said, monkeypatch):
     def failing(*args: object) -> None:
         raise error
 
@@ -425,7 +425,7 @@ def test_whatever_fails_in_a_trial_is_a_verdict(where, error, status, said, monk
     os.close(write)
 
 
-def test_a_trial_is_bound_in_time_and_memory_and_goes_behind_all_others(monkeypatch):
+def test_trial_has_time_and_memory_limits_and_idle_priority(monkeypatch):
     bound = {}
     for name in ("signal.alarm", "memory.bound", "priority.run_when_idle"):
         monkeypatch.setattr(f"workers.supervisor.reload.{name}", partial(bound.__setitem__, name))
@@ -438,7 +438,7 @@ def test_a_trial_is_bound_in_time_and_memory_and_goes_behind_all_others(monkeypa
     ("error", "why"),
     [(OSError(11, ""), "Resource temporarily unavailable"), (MemoryError(), "no memory")],
 )
-def test_no_process_for_a_trial(error, why):
+def test_fork_failure_rejects_reload(error, why):
     world = World()
     world.fork_fails = error
     world.changes.reload()
@@ -448,7 +448,7 @@ def test_no_process_for_a_trial(error, why):
     assert world.changes.due(5.0) == FOREVER
 
 
-def test_asked_while_under_way_it_happens_once_more():
+def test_requests_during_reload_cause_one_more_reload():
     world = World()
     world.tried(ConfigRevision(NEW, CODE))
     for _ in range(10):
@@ -459,7 +459,7 @@ def test_asked_while_under_way_it_happens_once_more():
     assert world.changes.due(world.now) == FOREVER
 
 
-def test_reloads_without_end_do_not_keep_an_upgrade_waiting(monkeypatch):
+def test_continuous_reloads_do_not_starve_upgrade(monkeypatch):
     trials = []
     monkeypatch.setattr(Upgrade, "steps", lambda _: trials.append(world.trials) or iter(()))
     world = World()
@@ -474,7 +474,7 @@ def test_reloads_without_end_do_not_keep_an_upgrade_waiting(monkeypatch):
     world.trial_ends(Exit(77, ExitCode.CRASHED))
 
 
-def test_what_cannot_change_is_named(tmp_path):
+def test_changed_settings_that_need_restart_are_reported(tmp_path):
     file = tmp_path / "a.toml"
     file.write_text("")
     running = load(file)
@@ -495,7 +495,7 @@ def test_live_settings_exist():
         assert names <= set(model.model_fields), section
 
 
-def test_equal_files_differ_in_nothing(tmp_path):
+def test_identical_files_have_no_changes(tmp_path):
     file = tmp_path / "a.toml"
     file.write_text(
         '[ratelimit]\npipes = [{name = "a", limit = 3}]\n[flood]\ntrusted = ["::/64"]\n'
@@ -507,7 +507,7 @@ def test_equal_files_differ_in_nothing(tmp_path):
     assert changes(known, load(file)) == [("listen", "udp")], "though it is the same socket"
 
 
-def test_a_changed_set_of_gateways_is_named_and_taken_over(tmp_path):
+def test_changed_gateway_set_is_reported_and_reloadable(tmp_path):
     file = tmp_path / "a.toml"
     text = '[gateways.carriers.members]\nnorth = {{ uri = "sip:192.0.2.50", weight = {} }}\n'
     file.write_text(text.format(1))
@@ -523,7 +523,7 @@ def test_a_changed_set_of_gateways_is_named_and_taken_over(tmp_path):
 @pytest.mark.parametrize(
     ("pipe", "more", "slips"), [("old", "", []), ("other", "", ["old"]), ("old", "x = 1", ["new"])]
 )
-def test_the_policy_that_serves_keeps_its_slips_but_gets_no_more(pipe, more, slips, tmp_path):
+def test_running_policy_may_keep_its_lint_errors_but_gain_none(pipe, more, slips, tmp_path):
     file, policy = tmp_path / "s.toml", tmp_path / "policy.py"
     text = '[routing]\nscript = "policy.py"\n[ratelimit]\npipes = [{name = "old", limit = 3}]\n'
     policy.write_text("async def on_request(r):\n    r.pipe('new'), r.pipe('old')\n")
@@ -539,7 +539,7 @@ def test_the_policy_that_serves_keeps_its_slips_but_gets_no_more(pipe, more, sli
     assert found == slips
 
 
-def test_a_policy_that_is_too_large_is_a_sentence():
+def test_oversized_policy_gives_readable_error():
     board = RevisionBoard()
     room = AREA_BYTES - len(ConfigRevision(NEW, b"").encoded()) - 100
     with pytest.raises(ConfigError, match="too large"):
@@ -548,6 +548,6 @@ def test_a_policy_that_is_too_large_is_a_sentence():
     os.close(board.fd)
 
 
-def test_an_edition_survives_its_way():
+def test_revision_encoding_round_trip():
     revision = ConfigRevision(NEW, NEW_CODE)
     assert ConfigRevision.decoded(revision.encoded()) == revision

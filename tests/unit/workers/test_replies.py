@@ -1,9 +1,8 @@
-"""What an operator asks, and the whole answer: replies.txt.
+"""Control commands and their complete results, compared with replies.txt.
 
-Behind or below a command stands its result or refusal, then behind `->` which records it has
-changed, and what other processes are told.
-`.venv/bin/pytest tests/unit/workers/test_replies.py --rewrite` writes it anew. Read the difference:
-you decide whether it is right.
+Each command is followed by its result or error, then after `->` by the records it changed and the
+messages it sent to other processes. `.venv/bin/pytest tests/unit/workers/test_replies.py --rewrite`
+regenerates the file; review the diff before accepting it.
 """
 
 from __future__ import annotations
@@ -86,9 +85,9 @@ from workers.tracer.trace_store import TraceMemory
 
 REPLIES = Path(__file__).parent / "replies.txt"
 WIDTH = 140
-SHORT = "  =>  "  # before an answer that has room beside its command
+SHORT = "  =>  "  # precedes a result that fits on its command's line
 TABLES = {number: name.lower() for name, number in vars(table_ids).items() if "_" not in name}
-NOW = 1_700_000_000  # 2023-11-14 23:13:20, an hour east of Greenwich
+NOW = 1_700_000_000  # 2023-11-14 23:13:20 at UTC+1
 SETTINGS = """
 listen.udp = ["192.0.2.10:5060", "192.0.2.11:5060"]
 control.changes = true
@@ -198,13 +197,13 @@ clock_offset_ms = -5
 
 @pytest.fixture
 def clock(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    """It stands still, and nothing is left to chance."""
+    """Freeze the clock and make random values deterministic."""
     monkeypatch.setenv("TZ", "CET-1")
     time.tzset()
     monkeypatch.setattr(time, "time", lambda: NOW)
     monkeypatch.setattr(time, "time_ns", lambda: NOW * 10**9)
     monkeypatch.setattr(time, "monotonic_ns", lambda: 10**15)
-    monkeypatch.setattr("secrets.randbits", lambda _: 7)  # the order of tables
+    monkeypatch.setattr("secrets.randbits", lambda _: 7)  # fixes the iteration order of tables
     dice = count(1)
     monkeypatch.setattr("secrets.token_hex", lambda _: f"dice{next(dice)}")
     yield
@@ -220,11 +219,11 @@ def config(config: Config, clock: None, title: str) -> Config:
     return Config.model_validate(kept | settings)
 
 
-# -- what there is besides what commands can make --------------------------------------------------
+# -- state that commands cannot create -------------------------------------------------------------
 
 
 def make_calls(child: Child) -> None:
-    """Anna talks to Bob; Ben and Carl are parked; Dora's phone rings; the others have hung up."""
+    """Create calls: Anna talks to Bob, Ben and Carl are parked, Dora's rings, two have ended."""
     states = {
         b"dora": DialogState.EARLY,
         b"emil": DialogState.DELETED,
@@ -243,7 +242,7 @@ def make_calls(child: Child) -> None:
         listener = b"192.0.2.10:5061;transport=tls"
         callee = Leg(b"bob", b"sip:b@192.0.2.2", b"<sip:p;lr>", listener, state, 0, 5, 2)
         record.callees = [callee]
-        if name == b"ben":  # two of his callee's phones have rung
+        if name == b"ben":  # this call was forked to two contacts
             record.callees += [Leg(b"desk", b"sip:d@192.0.2.2", b"", b"", DialogState.EARLY, 0, 9)]
             callee.sdp, record.variables = b"v=1", {KEPT: b"of OpenSIPS"}
         if name == b"dora":
@@ -255,7 +254,7 @@ def make_calls(child: Child) -> None:
 
 
 def make_gateways(child: Child) -> None:
-    """Calls went to north, south is down, west is new; and pipes that hold some back."""
+    """Create gateway state (north has traffic, south is down, west is new) and limiting pipes."""
     table, pipes, now_ms = child.tables.gateways, child.tables.pipes, 10**9
     north, south, west = (table.claim(name, 1) for name in (b"north", b"south", b"west"))
     counts = {"TRIED": 40, "ANSWERED": 39, "RANG": 3, "RING_MS": 2_600, "UNHEARD": 5, "FULL": 6}
@@ -276,14 +275,14 @@ def make_gateways(child: Child) -> None:
         pipe_view.accept(pipes, b"trunk1", node, 1, 2 * node, now_ms)
     for host in ("192.0.2.66", "2001:db8::1", "192.0.2.7", "192.0.2.200"):
         assert bans_of(child).ban(host, 60)
-    # Two nodes have begun one counter, each with a life of its own.
+    # Two nodes have started the same counter, each with its own expiry.
     parts = tuple(script_record.Part((n, n), 1, (NOW + n) * 1_000, n) for n in (2, 3))
     counted = script_record.encode(script_record.Record(parts=parts))
     child.tables.scripts["brief"].commit(b"brief\0calls", 0, counted, 2**31, 1)
 
 
 def make_users(child: Child) -> None:
-    """A phone, what the database has said of users and addresses, and who watches whom."""
+    """Create bindings, cached users and addresses, and subscriptions."""
     phone = Binding(b"sip:carol@10.0.0.1;ob", b"1@10.0.0.1", 7)
     phone.received, phone.path, phone.q = b"192.0.2.3:1024", b"<sip:edge.example.com;lr>", 500
     phone.socket, phone.instance = b"192.0.2.10:5061;transport=tls", b"<urn:uuid:1>"
@@ -305,7 +304,7 @@ def make_users(child: Child) -> None:
         answers.keep(key, ABSENT, b"", NOW)
     for user in (b"ben", b"carl"):
         answers.keep(b"uexample.com\0" + user, FOUND, b"", NOW)
-    for serial in range(16, 200, 16) if tables.nonces else ():  # twelve for ten places
+    for serial in range(16, 200, 16) if tables.nonces else ():  # twelve nonces for ten slots
         tables.nonces.use(serial, NOW * 1_000 + serial, 1, 1, NOW + 1)
     addresses = [
         [b"1", b"192.0.2.9", b"32", b"5060", b"udp", None, b"trunk"],
@@ -331,7 +330,7 @@ def make_users(child: Child) -> None:
 
 
 def make_connections(child: Child) -> None:
-    """Two by TCP, one by TLS that somebody is registered by, and one that was closed."""
+    """Create flows: two over TCP, one over TLS with a registration, and a closed one."""
     flows = [FlowTable.create(place, 5) for place in (0, 1)]
     for place, transport in enumerate((TCP, TLS)):
         flows[place].begin()
@@ -346,9 +345,9 @@ def make_connections(child: Child) -> None:
 
 
 def make_past(child: Child) -> None:
-    """A call that went well and three that did not, and phones that are there no more."""
+    """Create a history with one successful and three failed calls, and phones that have left."""
     keeper = HistoryKeeper(child)
-    child.tables.events.pop(9)  # of those who are banned
+    child.tables.events.pop(9)  # discard the ban events
     keeper.tick(0.0, NOW * 1_000)
     call = Event(EventKind.CALL, (NOW - 600) * 1_000, b"4930@a.example", b"4940@a.example")
     call = call._replace(source=b"203.0.113.8:5060", call_id=b"c@x", gateways=b"west north")
@@ -378,7 +377,7 @@ def make_past(child: Child) -> None:
 
 
 class Clusterer:
-    """Does what it is ordered, unless it is about node 9, or to forget itself."""
+    """Fake clusterer that accepts every command except those on node 9 or removing itself."""
 
     def __init__(self, page: SharedPage) -> None:
         self.page = page
@@ -405,7 +404,7 @@ class Clusterer:
 
 
 class Others:
-    """What other processes do while a command waits."""
+    """Simulation of the other processes while a command waits for them."""
 
     def __init__(self, child: Child) -> None:
         self.page, self.access, self.flushes = child.tables.storage, child.tables.access, 0
@@ -414,7 +413,7 @@ class Others:
         self.tracer = Tracer(child)
 
     def find_rows(self, child: Child) -> None:
-        """From now on the tables of gateways are read whenever somebody waits."""
+        """From now on, load the gateway tables whenever a command waits."""
         file = child.config.node.runtime_dir / "rows.db"
         create(f"sqlite:///{file}")
         with closing(sqlite3.connect(file)) as database:
@@ -440,7 +439,7 @@ class Others:
 
 
 def fill(child: Child) -> None:
-    """A node with everything."""
+    """Populate the node with every kind of state."""
     tables = child.tables
     tables.slots.claim(0, 100, "supervisor", NOW - 90, "1.0", "/opt")
     for place, order in enumerate((WorkerCommand.SERVE, WorkerCommand.DRAIN)):
@@ -459,21 +458,21 @@ def fill(child: Child) -> None:
 
 
 def fall_silent(child: Child, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The others hang, and a second passes with each sign of life that a command gives."""
+    """Make the other processes hang, and advance the clock a second at each heartbeat."""
     passed: list[None] = []
     monkeypatch.setattr(Child, "beat", lambda _: passed.append(None))
     monkeypatch.setattr(time, "monotonic", lambda: len(passed))
     monkeypatch.setattr(time, "time", lambda: NOW + len(passed))
     child.clusterer.put = lambda _: True
-    child.tables.shards.spread([1])  # and the first place serves no more
-    child.tables.lists.publish(DOMAINS, [])  # once more than the addresses
+    child.tables.shards.spread([1])  # the first worker no longer serves
+    child.tables.lists.publish(DOMAINS, [])  # one generation ahead of the address list
 
 
-# -- what is read of an answer ---------------------------------------------------------------------
+# -- formatting of results -------------------------------------------------------------------------
 
 
 def written(reply: Any) -> Iterator[str]:
-    """JSON without the quotes of names, each object of a list on lines of its own."""
+    """Yield the result as JSON with unquoted keys, each list item on its own lines."""
     text = reply if isinstance(reply, str) else json.dumps(reply, ensure_ascii=False)
     text = re.sub(r'"([\w -]+)": ', r"\1: ", text.replace(VERSION, "VERSION"))
     for row in (text if len(text) <= WIDTH else text.replace("}, {", "},\n {")).splitlines():
@@ -481,7 +480,7 @@ def written(reply: Any) -> Iterator[str]:
 
 
 def fields(reply: Any, name: str) -> Iterator[Any]:
-    """All that is called so."""
+    """Yield every value of a field called `name`, at any depth."""
     if isinstance(reply, dict) and name in reply:
         yield reply[name]
     elif isinstance(reply, dict | list):
@@ -490,7 +489,7 @@ def fields(reply: Any, name: str) -> Iterator[Any]:
 
 
 def figures(child: Child, group: str) -> str:
-    """What a scraper reads, but for families that are zero."""
+    """Return the metrics of `group` as text, without families that are zero."""
     lines = []
     for family in text_string_to_metric_families(NodeMetrics(child).text().decode()):
         samples = [f"{'/'.join(one.labels.values())}={one.value:g}" for one in family.samples]
@@ -518,7 +517,7 @@ PAGE: tuple[tuple[str, Any], ...] = (
 
 
 def page(child: Child, commands: Commands, asked: str) -> str:
-    """What is read of the status page; [links] say what they ask for where that is not said."""
+    """Return the status page as text, with links in [brackets] and their target if it differs."""
     given = dict(parse_qsl(asked, keep_blank_values=True))
     text = Page(child, commands, judge_now(pages_of(child.tables))).render(given).decode()
     text = text.partition("</form>" if given else "<nav>")[2]
@@ -529,7 +528,7 @@ def page(child: Child, commands: Commands, asked: str) -> str:
 
 
 def heard(child: Child, since: int) -> Iterator[str]:
-    """What has changed in tables, and what other processes are told."""
+    """Yield the table changes after `since` and the messages sent to other processes."""
     tables, ring = child.tables, child.tables.changes
     while ring.read(since) == READ:
         since = ring.following
@@ -555,13 +554,13 @@ def heard(child: Child, since: int) -> Iterator[str]:
 
 
 def answered(child: Child, commands: Commands, line: str) -> Any:
-    """What a command gives; behind a | stands what is wanted of it."""
+    """Run the command in `line` and return its result, or the field named after a |."""
     words, _, wanted = line.partition(" | ")
     name, *params = shlex.split(words)
     if name == "GET":
         path, _, asked = params[0].partition("?")
         return figures(child, asked) if path == "/metrics" else page(child, commands, asked)
-    if name == "LATER":  # the same command, so many seconds on
+    if name == "LATER":  # run the command that many seconds later
         with pytest.MonkeyPatch.context() as later:
             later.setattr(time, "time", lambda: NOW + int(params[0]))
             return answered(child, commands, line.split(maxsplit=2)[2])
@@ -576,7 +575,7 @@ def answered(child: Child, commands: Commands, line: str) -> Any:
 
 
 def played(child: Child, lines: str) -> Iterator[str]:
-    """The commands of a section, each with what comes of it."""
+    """Run the commands of a section and yield each with its result."""
     commands = Commands(child)
     for line in lines.splitlines():
         if line.startswith("$ "):
@@ -594,7 +593,7 @@ SECTIONS = sections(REPLIES)
 
 
 @pytest.mark.parametrize(("title", "text"), SECTIONS, ids=[title for title, _ in SECTIONS])
-def test_the_whole_answer(
+def test_command_results_match_transcript(
     title: str, text: str, child: Child, monkeypatch: pytest.MonkeyPatch, request: Any
 ) -> None:
     others = None

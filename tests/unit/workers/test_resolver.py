@@ -1,4 +1,4 @@
-"""The resolver over real sockets, against a small DNS server; both driven by one epoll."""
+"""Tests for the DNS resolver on real sockets against a small DNS server, in one epoll loop."""
 
 from __future__ import annotations
 
@@ -39,9 +39,10 @@ NO_FILE = "/dev/null"
 
 
 class DnsServer:
-    """Answers from `zone`; silent for names in `silent`, SERVFAIL for names in `broken`.
+    """DNS server that answers from `zone`.
 
-    Of names in `long` a datagram says only that the answer is too long for it.
+    It ignores names in `silent`, returns SERVFAIL for names in `broken`, and sets the truncation
+    flag over UDP for names in `long`.
     """
 
     def __init__(self) -> None:
@@ -86,7 +87,7 @@ class DnsServer:
 
 
 class Clock:
-    """Monotonic time, and a bit more when a test says so."""
+    """Monotonic clock that a test can advance."""
 
     def __init__(self) -> None:
         self.ahead = 0.0
@@ -150,7 +151,7 @@ class Loop:
         return self.found
 
     def resolve(self, host: bytes, port: int = 0, transport: bytes = b"") -> list[bytes]:
-        """One search from start to end: the addresses, in order."""
+        """Run one lookup to completion and return its addresses in order."""
         self.found = []
         self.resolver.resolve(host, port, transport, self.found.append)
         (located,) = self.run(1)
@@ -173,7 +174,7 @@ MakeLoop = Callable[..., Loop]
 
 @pytest.fixture
 def make_loop(server: DnsServer) -> Iterator[MakeLoop]:
-    """Loops with settings of their own, closed whatever happens."""
+    """Yield a factory for loops with custom settings, and close them afterwards."""
     made: list[Loop] = []
 
     def make(**settings: Any) -> Loop:
@@ -190,7 +191,7 @@ def loop(make_loop: MakeLoop) -> Loop:
     return make_loop()
 
 
-def test_from_naptr_to_addresses(loop, server):
+def test_naptr_and_srv_lead_to_addresses(loop, server):
     server.zone = {
         ("example.com", "NAPTR"): [
             '10 10 "s" "SIP+D2T" "" _sip._tcp.example.com.',
@@ -214,7 +215,7 @@ def test_from_naptr_to_addresses(loop, server):
     assert loop.resolver.outstanding == 0
 
 
-def test_a_search_goes_on_behind_what_is_known_and_what_others_have_asked(make_loop, server):
+def test_lookup_continues_past_cached_and_pending_names(make_loop, server):
     loop, names = make_loop(transports=(UDP, TCP)), ("known", "asked", "new")
     server.zone = {(f"{name}.example", "A"): [f"192.0.2.{n}"] for n, name in enumerate(names)}
     places = [f"{n} 0 5060 {name}.example." for n, name in enumerate(names)]
@@ -226,7 +227,7 @@ def test_a_search_goes_on_behind_what_is_known_and_what_others_have_asked(make_l
     assert ("new.example", "A") in server.asked
 
 
-def test_the_next_server_is_asked_where_one_is_silent_and_each_twice(server, make_loop):
+def test_failover_to_next_nameserver_with_two_tries_each(server, make_loop):
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as silent:
         silent.bind(("127.0.0.2", server.socket.getsockname()[1]))
         loop = make_loop(named=[server.address.replace(".1:", ".2:"), server.address], tries=2)
@@ -237,7 +238,7 @@ def test_the_next_server_is_asked_where_one_is_silent_and_each_twice(server, mak
         assert (len(server.asked), bool(silent.recv(512, socket.MSG_DONTWAIT))) == (2, True)
 
 
-def test_an_open_question_is_asked_once_however_many_follow(server, make_loop):
+def test_pending_query_is_not_resent_by_later_queries(server, make_loop):
     loop, server.silent = make_loop(timeout=30.0), {"slow.example"}
     loop.resolver.resolve(b"slow.example", 5060, b"", lambda _: None)
     for name in (b"a.example", b"b.example"):
@@ -245,13 +246,13 @@ def test_an_open_question_is_asked_once_however_many_follow(server, make_loop):
     assert [name for name, _ in server.asked] == ["slow.example", "a.example", "b.example"]
 
 
-def test_both_families_in_order(server, make_loop):
+def test_address_families_are_returned_in_configured_order(server, make_loop):
     server.zone = {("h.example", "A"): ["192.0.2.1"], ("h.example", "AAAA"): ["2001:db8::1"]}
     loop = make_loop(families=(6, 4))
     assert loop.resolve(b"h.example", 5061) == [b"[2001:db8::1]:5061", b"192.0.2.1:5061"]
 
 
-def test_answers_are_remembered_for_their_time(loop, server):
+def test_answers_are_cached_for_their_ttl(loop, server):
     server.zone = {("h.example", "A"): ["192.0.2.1"]}
     assert loop.resolve(b"h.example", 5060) == [b"192.0.2.1:5060"]
     loop.found = []
@@ -264,7 +265,7 @@ def test_answers_are_remembered_for_their_time(loop, server):
     loop.run(2)
 
 
-def test_a_name_that_is_not_there_is_remembered_too(loop, server):
+def test_nonexistent_name_is_cached(loop, server):
     for _ in range(3):
         assert loop.resolve(b"nobody.example", 5060) == []
         assert loop.failure == "no such host"
@@ -272,7 +273,7 @@ def test_a_name_that_is_not_there_is_remembered_too(loop, server):
     assert loop.resolver.failures == 0
 
 
-def test_a_name_that_appears_is_found_within_a_minute(loop, server):
+def test_negative_cache_expires_within_a_minute(loop, server):
     server.negative_ttl = 3_600
     assert loop.resolve(b"new.example", 5060) == []
     server.zone = {("new.example", "A"): ["192.0.2.1"]}
@@ -280,7 +281,7 @@ def test_a_name_that_appears_is_found_within_a_minute(loop, server):
     assert loop.resolve(b"new.example", 5060) == [b"192.0.2.1:5060"]
 
 
-def test_short_names_are_those_of_the_search_list(server, tmp_path, make_loop, monkeypatch):
+def test_short_names_use_search_list(server, tmp_path, make_loop, monkeypatch):
     conf = tmp_path / "resolv.conf"
     conf.write_text(
         "domain old.example\n\nsearch Lan.example. no..name far.example last.example\n"
@@ -315,14 +316,14 @@ def test_short_names_are_those_of_the_search_list(server, tmp_path, make_loop, m
 
 
 @pytest.mark.parametrize("fault", ["broken", "silent"])
-def test_a_server_that_does_not_answer_is_given_up(loop, server, fault):
+def test_failing_nameserver_gives_lookup_failure(loop, server, fault):
     setattr(server, fault, {"h.example"})
     assert loop.resolve(b"h.example", 5060) == []
     assert loop.failure == "DNS does not answer"
     assert (loop.resolver.failures, loop.resolver.outstanding) == (1, 0)
 
 
-def test_an_answer_that_is_too_long_for_a_datagram_comes_by_tcp(make_loop, server):
+def test_truncated_response_is_retried_over_tcp(make_loop, server):
     def wait_for(sock: socket.socket) -> None:
         while not is_readable(sock):
             loop.tick()
@@ -341,13 +342,13 @@ def test_an_answer_that_is_too_long_for_a_datagram_comes_by_tcp(make_loop, serve
     assert [target.host for target in located.targets] == [b"192.0.2.1"]
 
 
-def test_what_is_known_of_a_name_holds_as_long_as_each_part_of_it():
+def test_answer_ttl_is_minimum_of_record_ttls():
     for ttls, wanted in (((70, 5, 60), 5), ((70, -1), 60), ((0, 9), 0)):  # -1: unknown to c-ares
         found = [SimpleNamespace(host="192.0.2.1", ttl=ttl) for ttl in ttls]
         assert make_answer("A", found, None).ttl == wanted
 
 
-def test_each_record_is_taken_whole():
+def test_all_fields_of_each_record_type_are_converted():
     hosts = [SimpleNamespace(host=f"192.0.2.{n}", ttl=7) for n in range(3)]
     assert make_answer("A", hosts, None).records == (b"192.0.2.0", b"192.0.2.1", b"192.0.2.2")
     assert make_answer("A", [], None) == DnsAnswer(failed=False)
@@ -358,7 +359,7 @@ def test_each_record_is_taken_whole():
     assert found == DnsAnswer((Naptr(1, 2, b"S", b"SIP+D2T", b"!a!B!", b"_sip.example"),), 7)
 
 
-def test_a_search_list_is_bounded_and_nonsense_in_it_passed_over(tmp_path):
+def test_search_list_is_limited_and_invalid_options_are_ignored(tmp_path):
     conf, names = tmp_path / "resolv.conf", tuple(b"d%d" % n for n in range(17))
     assert read_search(str(conf)) == ((), 1)
     conf.write_bytes(b"options rotate ndots:x ndots:3\nsearch " + b" ".join(names))
@@ -367,14 +368,14 @@ def test_a_search_list_is_bounded_and_nonsense_in_it_passed_over(tmp_path):
     assert read_search(str(conf)) == ((b"lan.example",), 1)
 
 
-def test_the_transport_that_a_target_names_is_the_one_of_its_addresses(make_loop, server):
+def test_addresses_get_transport_of_target(make_loop, server):
     loop, server.zone = make_loop(transports=(UDP, TCP)), {("h.example", "A"): ["192.0.2.1"]}
     loop.resolve(b"h.example", 5060, b"tcp")
     assert [target.transport for target in loop.found[0].targets] == [TCP]
 
 
-def test_a_search_ends_after_five_times_as_long_as_a_question(server, make_loop):
-    """A late answer is for who has asked again since, and is remembered."""
+def test_lookup_times_out_after_five_query_timeouts(server, make_loop):
+    """A late response is cached and serves lookups that were started since."""
     loop = make_loop(timeout=30.0, deadline=None)
     server.zone = {("h.example", "A"): ["192.0.2.1"]}
     for loop.clock.ahead in (0.0, 140.0, 150.0):
@@ -388,7 +389,7 @@ def test_a_search_ends_after_five_times_as_long_as_a_question(server, make_loop)
     assert (loop.resolver.queries, loop.resolver.slow) == (1, 1)
 
 
-def test_all_searches_that_are_late_end_at_once(make_loop):
+def test_all_overdue_lookups_expire_together(make_loop):
     loop = make_loop(timeout=30.0)
     for name in (b"a.example", b"b.example"):
         loop.resolver.resolve(name, 5060, b"", loop.found.append)
@@ -397,7 +398,7 @@ def test_all_searches_that_are_late_end_at_once(make_loop):
     assert [located.failure for located in loop.found] == ["DNS does not answer"] * 2
 
 
-def test_many_who_want_the_same_ask_once(loop, server):
+def test_concurrent_lookups_of_one_name_share_a_query(loop, server):
     server.zone = {("h.example", "A"): ["192.0.2.1"]}
     for _ in range(50):
         loop.resolver.resolve(b"h.example", 5060, b"", loop.found.append)
@@ -411,7 +412,7 @@ def test_many_who_want_the_same_ask_once(loop, server):
     assert server.asked == [("h.example", "A")]
 
 
-def test_open_questions_are_bounded(server, make_loop):
+def test_outstanding_queries_are_limited(server, make_loop):
     loop = make_loop(outstanding=10)
     server.zone = {(f"h{n}.example", "A"): ["192.0.2.1"] for n in range(30)}
     for number in range(30):
@@ -423,8 +424,8 @@ def test_open_questions_are_bounded(server, make_loop):
     assert sum(bool(located.targets) for located in loop.found) == 10
 
 
-def test_what_is_remembered_is_found_however_many_questions_are_open(server, make_loop):
-    """Else calls to a domain whose servers are silent would keep all others from their carrier."""
+def test_cache_hits_succeed_when_query_limit_is_reached(server, make_loop):
+    """Otherwise calls to a domain with dead nameservers would block all calls to carriers."""
     loop = make_loop(outstanding=1, timeout=30.0, families=(4, 6))
     server.zone, server.silent = {("gw.example", "A"): ["192.0.2.1"]}, {"slow.example"}
     assert loop.resolve(b"gw.example", 5060)
@@ -432,12 +433,12 @@ def test_what_is_remembered_is_found_however_many_questions_are_open(server, mak
     assert loop.resolve(b"gw.example", 5070) == [b"192.0.2.1:5070"]
     assert (loop.resolve(b"gw.example"), loop.failure) == ([], "too many DNS questions are open")
     assert (loop.resolver.refused, loop.resolver.outstanding) == (1, 2)
-    loop.clock.ahead = 31.0  # that it has no IPv6 address is forgotten, its IPv4 address is not
+    loop.clock.ahead = 31.0  # the negative AAAA entry has expired, the A record has not
     loop.resolver.resolve(b"gw.example", 5060, b"", loop.found.append)
     assert (loop.resolver.refused, loop.resolver.outstanding) == (2, 2)
 
 
-def test_no_question_for_what_is_known(server, tmp_path, make_loop):
+def test_literals_hosts_file_and_invalid_names_need_no_query(server, tmp_path, make_loop):
     hosts = tmp_path / "hosts"
     hosts.write_text("127.0.0.1 localhost\n192.0.2.9 SBC sbc.lan # ours\n2001:db8::9 sbc\n")
     loop = make_loop(hosts_file=str(hosts))
@@ -457,13 +458,13 @@ def test_no_question_for_what_is_known(server, tmp_path, make_loop):
 
 
 def replace(file: Path, text: str) -> None:
-    """Write a file as programs of a system do: whole, and under its name at once."""
+    """Replace `file` atomically, as system tools do."""
     new = file.with_suffix(".new")
     new.write_text(text)
     new.rename(file)
 
 
-def test_other_hosts_are_noticed(server, tmp_path, make_loop):
+def test_hosts_file_change_is_noticed(server, tmp_path, make_loop):
     hosts = tmp_path / "hosts"
     hosts.write_text("192.0.2.1 sbc\n")
     loop = make_loop(hosts_file=str(hosts))
@@ -473,7 +474,7 @@ def test_other_hosts_are_noticed(server, tmp_path, make_loop):
     assert loop.resolve(b"sbc") == [b"192.0.2.2:5060"]
 
 
-def test_a_file_is_looked_at_once_a_second_and_each_change_is_told_once(tmp_path):
+def test_watched_file_is_checked_once_a_second_and_change_reported_once(tmp_path):
     file, seen = tmp_path / "hosts", []
     file.write_text("a")
     watched = WatchedFile(str(file))
@@ -492,13 +493,15 @@ def test_a_file_is_looked_at_once_a_second_and_each_change_is_told_once(tmp_path
     assert watched.has_changed(9.0), "another one, as long and as old"
 
 
-def test_other_name_servers_are_noticed_and_asked_what_is_open(
+def test_new_nameservers_are_noticed_and_get_pending_queries(
     server, tmp_path, make_loop, monkeypatch
 ):
     conf = tmp_path / "resolv.conf"
 
     def channel(**options: Any) -> Any:
-        """One that reads our file: pycares forgets the path of another before c-ares opens it."""
+        """Return a channel for the test's file; pycares frees a custom path before c-ares opens
+        it.
+        """
         host, port = conf.read_text().split()[1].split(":") if conf.exists() else ("", "53")
         assert options["timeout"] == 20.0
         options |= {"servers": [host], "udp_port": int(port)}
@@ -523,7 +526,7 @@ def test_other_name_servers_are_noticed_and_asked_what_is_open(
     assert found == {b"192.0.2.1:5060", b"192.0.2.2:5060"}
 
 
-def test_a_callback_may_search_on(loop, server):
+def test_callback_may_start_another_lookup(loop, server):
     server.zone = {("a.example", "A"): ["192.0.2.1"], ("b.example", "A"): ["192.0.2.2"]}
 
     def first(located: Located) -> None:
@@ -536,7 +539,7 @@ def test_a_callback_may_search_on(loop, server):
     assert second_found.targets[0].host == b"192.0.2.2"
 
 
-def test_closing_answers_everybody_and_lets_go_of_the_sockets(server, make_loop):
+def test_close_fails_pending_lookups_and_releases_sockets(server, make_loop):
     loop = make_loop()
     for number in range(5):
         loop.resolver.resolve(b"h%d.example" % number, 5060, b"", loop.found.append)
@@ -562,7 +565,7 @@ def test_callbacks_stay_in_the_callers_thread(loop, server):
 
 
 @pytest.mark.parametrize("junk", [b"x", b"\0" * 12, b"\xff" * 600, b"other id"])
-def test_a_datagram_that_is_no_answer_is_none(server, junk, make_loop):
+def test_junk_datagram_is_ignored(server, junk, make_loop):
     loop = make_loop(tries=3)
     server.zone = {("h.example", "A"): ["192.0.2.1"]}
     loop.resolver.resolve(b"h.example", 5060, b"", loop.found.append)
@@ -584,7 +587,7 @@ def test_a_datagram_that_is_no_answer_is_none(server, junk, make_loop):
         (("192.0.2.53:65535",), (["192.0.2.53"], 65535)),
     ],
 )
-def test_nameservers(texts, expected):
+def test_nameservers_are_parsed(texts, expected):
     assert parse_nameservers(texts) == expected
 
 
@@ -599,7 +602,7 @@ def test_nameservers(texts, expected):
         ("192.0.2.1", "192.0.2.2:5353"),
     ],
 )
-def test_bad_nameservers(texts):
+def test_invalid_nameservers_are_rejected(texts):
     with pytest.raises(ConfigError):
         parse_nameservers(texts)
 
@@ -609,5 +612,5 @@ def test_each_bad_nameserver_is_named():
         parse_nameservers(["one", "192.0.2.53", "other"])
 
 
-def test_no_hosts_file_no_names(tmp_path):
+def test_missing_hosts_file_gives_no_names(tmp_path):
     assert read_hosts(str(tmp_path / "none")) == {}

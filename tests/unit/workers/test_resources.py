@@ -1,4 +1,4 @@
-"""What the supervisor owns: a child's share of it, and what the next program makes of it."""
+"""Tests for supervisor resources: what each child inherits and what an upgrade adopts."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ def is_open(fd: int) -> bool:
 
 @pytest.fixture
 def held(config: Config, tmp_path: Path) -> Iterator[Resources]:
-    """Of a server with three workers, connections, web servers and another node."""
+    """Yield the resources of a server with three workers, TCP, HTTP lookups and a peer node."""
     given = {name: getattr(config, name).model_dump() for name in ("node", "location")}
     given["node"]["runtime_dir"] = tmp_path / "run"
     here = [f"127.0.0.1:{free_port()}"]
@@ -63,7 +63,7 @@ def held(config: Config, tmp_path: Path) -> Iterator[Resources]:
     made.streams.stop_listening()
 
 
-def test_a_second_start_hears_of_the_running_server_and_not_of_its_addresses(held, monkeypatch):
+def test_second_start_reports_running_server_not_address_in_use(held, monkeypatch):
     monkeypatch.setattr("workers.tables.runtime_dir.LOCK_WAIT_S", 0.0)
     with pytest.raises(FolderInUse):
         Resources.open(held.config, held.log_output, ServiceManager(), {})
@@ -71,7 +71,7 @@ def test_a_second_start_hears_of_the_running_server_and_not_of_its_addresses(hel
 
 @pytest.fixture
 def asked(monkeypatch: pytest.MonkeyPatch) -> list[tuple[object, ...]]:
-    """What a child does to its process, which is that of the tests here."""
+    """Record a child's process-wide setup calls instead of applying them to the test process."""
     found: list[tuple[object, ...]] = []
     faults = ("faulthandler.enable", "faulthandler.register")
     for name in ("set_title", "signals.enter_child", *faults, "priority.restore_priority"):
@@ -80,7 +80,7 @@ def asked(monkeypatch: pytest.MonkeyPatch) -> list[tuple[object, ...]]:
     return found
 
 
-def test_a_worker_keeps_its_share_and_knows_when_its_predecessor_was_alive(held, asked):
+def test_worker_keeps_its_resources_and_predecessor_heartbeat_time(held, asked):
     held.nice = 3
     family, (group,) = first_children(SPECS, held.config.listen.udp), held.groups.values()
     for each in family.slots:
@@ -119,7 +119,7 @@ def test_a_worker_keeps_its_share_and_knows_when_its_predecessor_was_alive(held,
         os.close(fd)
 
 
-def test_who_holds_connections_keeps_their_listeners_and_no_other_socket(held, asked):
+def test_streams_process_keeps_its_listeners_and_no_udp_socket(held, asked):
     family = first_children(SPECS, held.config.listen.udp)
     held.make_room([Endpoint("127.0.0.2", free_port())], [3])
     events = [*held.inbox_eventfds, *held.reader_eventfds, held.bell]
@@ -130,7 +130,7 @@ def test_who_holds_connections_keeps_their_listeners_and_no_other_socket(held, a
     assert not any(is_open(fd) for group in held.groups.values() for fd in group.fds)
 
 
-def test_a_descriptor_that_was_closed_is_forgotten_though_there_is_no_other(monkeypatch):
+def test_closed_stop_fd_is_cleared_even_if_new_one_fails(monkeypatch):
     slot = worker_slot(SPECS[1], 0, 1, 0)
     slot.stop_fd = os.eventfd(0)
     monkeypatch.setattr(os, "EFD_NONBLOCK", -1)
@@ -139,7 +139,7 @@ def test_a_descriptor_that_was_closed_is_forgotten_though_there_is_no_other(monk
     assert slot.stop_fd == -1
 
 
-def test_a_worker_of_a_later_generation_goes_by_its_number_and_its_own_addresses(held, asked):
+def test_later_generation_worker_uses_its_number_and_own_addresses(held, asked):
     (old,), other = first_children(SPECS, held.config.listen.udp).generations, free_port()
     slots = [worker_slot(SPECS[1], 3 + number, 2, number) for number in range(2)]
     endpoints = (Endpoint("127.0.0.2", other), Endpoint("127.0.0.3", other))
@@ -160,8 +160,8 @@ def test_a_worker_of_a_later_generation_goes_by_its_number_and_its_own_addresses
         os.close(fd)
 
 
-def test_calls_go_to_their_owners_among_as_many_workers_as_there_are(held):
-    """At every address, and by a Call-ID that stands as early as is looked for."""
+def test_kernel_steers_calls_to_owner_for_any_worker_count(held):
+    """This holds on every address, with the Call-ID at the earliest offset that is searched."""
     endpoints = [*held.groups, Endpoint("127.0.0.2", free_port())]
     messages = [message_with(call_id).replace(b"a@b", b"b") for call_id in "abcdefgh"]
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as phone:
@@ -177,20 +177,20 @@ def test_calls_go_to_their_owners_among_as_many_workers_as_there_are(held):
     assert held.groups == {}
 
 
-def test_sockets_for_more_workers_that_cannot_be_had_are_a_sentence(held, tmp_path, monkeypatch):
+def test_socket_failure_for_more_workers_gives_readable_error(held, tmp_path, monkeypatch):
     ((endpoint, group),) = held.groups.items()
     held.make_room([endpoint], [3, 4, 5, 6])
     with socket.socket(fileno=os.dup(group.fds[3])) as fourth:
-        fourth.bind(("127.0.0.1", 0))  # no socket takes a second address
+        fourth.bind(("127.0.0.1", 0))  # a socket cannot be bound twice
     held.bind_sockets(4)
     assert "socket not bound" in (tmp_path / "log").read_text()
-    monkeypatch.setattr(socket, "SOCK_DGRAM", 99)  # of which the kernel makes none
+    monkeypatch.setattr(socket, "SOCK_DGRAM", 99)  # an invalid socket type
     with pytest.raises(SipherdError, match=f"udp {endpoint} cannot be listened on"):
         held.make_room([endpoint], [*range(3, 8)])
     held.give_back(set())
 
 
-def test_a_child_speaks_through_the_supervisor_in_its_name_and_by_its_level(held, tmp_path):
+def test_child_logs_through_supervisor_with_own_name_and_level(held, tmp_path):
     slot, output = worker_slot(SPECS[1], 4, 2, 0), held.log_output
     assert output.page.level(slot.row) == LEVELS["notice"]
     output.page.set_level(LEVELS["debug"], 0), held.log.debug("of the supervisor")
@@ -203,8 +203,8 @@ def test_a_child_speaks_through_the_supervisor_in_its_name_and_by_its_level(held
     held.give_back(set())
 
 
-def test_what_is_not_used_is_not_made_nor_missed_by_the_next_program(config, tmp_path):
-    """Of a server that has nothing but UDP, on a socket that the service manager has kept."""
+def test_unused_resources_are_not_created_or_needed_by_upgrade(config, tmp_path):
+    """The server has only UDP, on a socket that the service manager has kept."""
     listen = ListenSettings(udp=(Endpoint("127.0.0.1", free_port()),))
     config = config.model_copy(update={"listen": listen})
     kept, manager = open_group(listen.udp[0], 1, 65_536, []), ServiceManager()
@@ -218,7 +218,8 @@ def test_what_is_not_used_is_not_made_nor_missed_by_the_next_program(config, tmp
         (None, None, None)
     ] * 2
     assert state.reload_asked
-    listen = listen.model_copy(update={"tcp": listen.udp})  # of which the one before knew nothing
+    # a listener that the previous program did not have
+    listen = listen.model_copy(update={"tcp": listen.udp})
     with_tcp = config.model_copy(update={"listen": listen})
     streams = adopt(
         with_tcp, state.model_copy(update={"settings": {}}), held.manager, tmp_path
@@ -236,7 +237,7 @@ def test_what_is_not_used_is_not_made_nor_missed_by_the_next_program(config, tmp
         os.close(fd)
 
 
-def test_the_next_program_knows_each_generation_and_child_as_this_one_did(held):
+def test_upgrade_state_preserves_generations_and_children(held):
     first = first_children(SPECS, held.config.listen.udp)
     (old,), slots = first.generations, [worker_slot(SPECS[1], 5 + n, 4, n) for n in range(2)]
     old.step, old.deadline, old.version = GenerationStep.CLOSING, 99.5, 7
@@ -252,7 +253,7 @@ def test_the_next_program_knows_each_generation_and_child_as_this_one_did(held):
     held.give_back(set())
 
 
-def test_the_next_program_has_all_that_this_one_had_and_can_give_it_back(held, tmp_path):
+def test_upgrade_adopts_all_resources_and_can_roll_back(held, tmp_path):
     family = first_children(SPECS, held.config.listen.udp)
     held.nice, held.script = 3, b"of this program"
     held.lineage.pinned = held.lineage.command.model_copy(update={"path": "/opt/1"})
@@ -263,7 +264,7 @@ def test_the_next_program_has_all_that_this_one_had_and_can_give_it_back(held, t
     state = state_of(held, family, reload_asked=False)
     assert (state.command, state.before.command) == (held.lineage.command, held.lineage.pinned)
     state = state.model_copy(update={"backlog": '"\xc3\xa4 waits"\n'})
-    del state.files["trace-off.state"]  # as a version without it hands over
+    del state.files["trace-off.state"]  # as handed over by a version without this file
     taken = adopt(held.config, state, held.manager, tmp_path)
     assert (tmp_path / "trace-off.state").exists()
     bells = [[box.eventfd for box in each.streams.mailboxes] for each in (held, taken)]

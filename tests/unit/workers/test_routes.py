@@ -1,4 +1,4 @@
-"""The kernel says by which listener an address is reached."""
+"""Tests for choosing listeners for a destination from the kernel's routing table."""
 
 from __future__ import annotations
 
@@ -29,13 +29,13 @@ WAYS = {b"10.0.0.9": KernelRoute(2), b"198.51.100.1": KernelRoute(3), b"127.0.0.
 
 
 def machine(interfaces: dict[str, int], prefix: int = 24) -> AddressTable:
-    """One with these addresses."""
+    """Return the address table of a host with these addresses and interfaces."""
     found = [address(ipaddress.ip_address(ip), at, prefix=prefix) for ip, at in interfaces.items()]
     return completed(*map(link, set(interfaces.values())), *found)
 
 
 class Ruler:
-    """Counts what is asked."""
+    """`ListenerRoutes` on a fake routing table that records each lookup."""
 
     def __init__(self) -> None:
         self.asked: list[bytes] = []
@@ -53,11 +53,11 @@ class Ruler:
         return self.ways(Address.parse(host, 5060))
 
 
-def test_listeners_on_the_interface_lead_there():
+def test_listeners_on_route_interface_are_selected():
     ruler = Ruler()
     assert ruler.bits(b"10.0.0.9") == 0b0101
     assert ruler.bits(b"198.51.100.1") == 0b1010
-    assert ruler.bits(b"127.0.0.9") == 0  # none is there
+    assert ruler.bits(b"127.0.0.9") == 0  # no listener on that interface
     assert ruler.bits(b"192.0.2.1") == 0  # no route
 
 
@@ -65,10 +65,10 @@ def test_listeners_on_the_interface_lead_there():
     ("source", "prefix", "bits"),
     [
         ("10.0.0.5", 24, 0b0101),
-        ("10.0.0.7", 24, 0b0101),  # our listener is a virtual IP, or one of several
+        ("10.0.0.7", 24, 0b0101),  # the listener is a virtual IP, or one of several addresses
         ("203.0.113.5", 24, 0b0010),
-        ("198.51.100.5", 24, 0b0111),  # whose network has no listener
-        ("10.0.0.5", 32, 0b0111),  # what was given alone may be of any
+        ("198.51.100.5", 24, 0b0111),  # a network without a listener
+        ("10.0.0.5", 32, 0b0111),  # a /32 address may belong to any network
     ],
 )
 def test_one_interface_may_be_in_two_networks(source, prefix, bits):
@@ -80,8 +80,8 @@ def test_one_interface_may_be_in_two_networks(source, prefix, bits):
 
 
 @pytest.mark.parametrize("prefixes", [(32, 24), (24, 32), (8, 24), (24, 8)])
-def test_an_address_that_was_given_alone_or_in_a_wider_network_is_near(prefixes):
-    """The kernel would send from 10.1.0.7, which is no listener's."""
+def test_host_address_or_address_in_wider_network_counts_as_near(prefixes):
+    """The kernel would send from 10.1.0.7, which has no listener."""
     ips = map(ipaddress.ip_address, ("10.0.0.5", "10.1.0.7", "203.0.113.5", "10.1.0.8"))
     found = [address(ip, prefix=n) for ip, n in zip(ips, (*prefixes, 24, 24), strict=True)]
     own, way = completed(link(2), *found), KernelRoute(2, ipaddress.ip_address("10.1.0.7"))
@@ -90,12 +90,12 @@ def test_an_address_that_was_given_alone_or_in_a_wider_network_is_near(prefixes)
     assert ways(LISTENERS[2]) == (0b111 if prefixes[1] == 32 else 0b101)
 
 
-def test_a_listener_whose_address_is_elsewhere_does_not_lead_where_there_is_no_route():
+def test_listener_with_absent_address_does_not_match_missing_route():
     ways = ListenerRoutes(dict(enumerate(LISTENERS)), lambda _: KernelRoute(), completed)
     assert ways(LISTENERS[0]) == 0
 
 
-def test_an_answer_is_remembered_for_some_seconds():
+def test_route_is_cached_for_ten_seconds():
     ruler = Ruler()
     for now in (0.0, 9.9, 10.0, 19.9):
         ruler.now = now
@@ -106,7 +106,7 @@ def test_an_answer_is_remembered_for_some_seconds():
     assert len(ruler.ways._known) <= DESTINATIONS
 
 
-def test_an_address_that_comes_to_this_machine_leads_somewhere_within_seconds():
+def test_new_local_address_is_used_within_seconds():
     now, machines = [0.0], iter([machine({"10.0.0.5": 2}), machine(INTERFACES)])
     listeners = dict(enumerate(LISTENERS))
     ways = ListenerRoutes(listeners, lambda _: KernelRoute(2), machines.__next__, lambda: now[0])
@@ -129,7 +129,7 @@ def test_listeners_of_streams_have_their_own_numbers():
     assert ways(Address.parse(b"127.0.0.9", 5060)) == 1 << STREAM_LISTENERS
 
 
-def test_answers_about_routes():
+def test_netlink_route_responses_are_parsed():
     route = struct.pack("=BBBBBBBBI", 2, 32, 0, 0, 254, 0, 0, 1, 0)
     out = struct.pack("=HHI", 8, 4, 70_000) + struct.pack("=HH4B", 8, 7, 10, 0, 0, 5)
     head = struct.pack("=IHHII", 16 + len(route) + len(out), 24, 0, 0, 0)

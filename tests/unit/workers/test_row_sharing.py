@@ -1,4 +1,4 @@
-"""Provisioned rows of two nodes: what their threads say to each other, and who reads them anew."""
+"""Tests for replicating provisioned database rows between nodes, and for cache invalidation."""
 
 from __future__ import annotations
 
@@ -47,14 +47,14 @@ TABLES = ("subscriber", "domain")
 
 @cache
 def empty_database() -> bytes:
-    """The file of a database with empty tables."""
+    """Return the contents of an SQLite file with empty tables."""
     with TemporaryDirectory() as folder:
         create(f"sqlite:///{folder}/empty.db")
         return Path(folder, "empty.db").read_bytes()
 
 
 class Side:
-    """A node's thread, whose turns and messages are in the test's hand."""
+    """One node's row replication thread, stepped and connected by the test."""
 
     def __init__(self, child: Child, folder: Path, number: int, *tables: str) -> None:
         self.number, self.url = number, f"sqlite:///{folder}/{number}.db"
@@ -71,7 +71,7 @@ class Side:
         self.thread._rows.load(wall_ms())
 
     def turn(self, other: Side) -> None:
-        """Hear one message, or noise; the other one hears what comes of it."""
+        """Process one message (or garbage) and deliver the resulting messages to `other`."""
         if self.heard.empty():
             self.heard.put((other.number, b"?"))
         self.thread._turn()
@@ -90,7 +90,7 @@ def talk(one: Side, other: Side) -> None:
         one.turn(other), other.turn(one)
 
 
-def test_what_was_written_on_one_node_is_read_anew_on_the_other(child, tmp_path, lines):
+def test_rows_written_on_one_node_are_reported_on_both(child, tmp_path, lines):
     one, other = Side(child, tmp_path, 1), Side(child, tmp_path, 2)
     add_user(one.url, "alice", "example.com", "example.com", "secret")
     in_database(one, "INSERT INTO domain (domain) VALUES ('a'), ('b')")
@@ -110,7 +110,7 @@ def test_what_was_written_on_one_node_is_read_anew_on_the_other(child, tmp_path,
     assert [*fewer.thread._rows.known.tables] == ["domain"], "others are shared no more"
 
 
-def test_who_has_taken_rows_tells_what_it_has_at_once(child, tmp_path, monkeypatch):
+def test_node_announces_checksum_right_after_applying_rows(child, tmp_path, monkeypatch):
     monkeypatch.setattr(provisioning, "time", SimpleNamespace(monotonic=lambda: 100.0))
     one, other = Side(child, tmp_path, 1), Side(child, tmp_path, 2)
     add_user(one.url, "alice", "example.com", "example.com", "secret")
@@ -120,7 +120,7 @@ def test_who_has_taken_rows_tells_what_it_has_at_once(child, tmp_path, monkeypat
     assert encode_root(one.thread._mark, one.thread._rows.known.root) in told
 
 
-def test_a_removal_is_told_to_whoever_was_away_for_weeks(child, tmp_path):
+def test_removal_reaches_node_that_was_offline_for_weeks(child, tmp_path):
     one, other = Side(child, tmp_path, 1), Side(child, tmp_path, 2)
     add_user(one.url, "alice", "example.com", "example.com", "secret")
     talk(one, other)
@@ -138,9 +138,7 @@ def test_a_removal_is_told_to_whoever_was_away_for_weeks(child, tmp_path):
     assert found == [1, 1, 0]
 
 
-def test_who_shares_other_tables_is_named_once_and_heard_once_it_shares_the_same(
-    child, tmp_path, lines
-):
+def test_peer_with_other_tables_is_logged_once_and_ignored_until_equal(child, tmp_path, lines):
     one, stranger = Side(child, tmp_path, 1), Side(child, tmp_path, 2, "subscriber")
     add_user(stranger.url, "alice", "example.com", "example.com", "secret")
     talk(one, stranger)
@@ -155,7 +153,7 @@ def test_who_shares_other_tables_is_named_once_and_heard_once_it_shares_the_same
     assert sum("node shares other tables node=2" in line for line in lines) == 2
 
 
-def test_when_a_node_tells_what_it_has_and_when_it_asks(child, tmp_path, monkeypatch):
+def test_timing_of_checksum_announcements_and_requests(child, tmp_path, monkeypatch):
     side, clock = Side(child, tmp_path, 1), SimpleNamespace()
     monkeypatch.setattr(provisioning, "time", clock)
     mark = side.thread._mark
@@ -164,27 +162,28 @@ def test_when_a_node_tells_what_it_has_and_when_it_asks(child, tmp_path, monkeyp
     for second, heard, tells, asks in (
         (100.0, same, True, []),
         (101.9, other, False, [0]),
-        (102.0, other, True, []),  # the answer may be on its way
+        (102.0, other, True, []),  # the response may be in flight
         (104.8, other, True, []),
-        (105.0, other, False, [0]),  # it was lost
+        (105.0, other, False, [0]),  # the response was lost
         (105.0, part, False, [77]),
         (105.0, other, False, []),
         (108.0, other, True, [0]),  # the rest was lost
         (108.0, last, False, []),
-        (167.0, other, True, []),  # it has had nothing for us
+        (167.0, other, True, []),  # the peer had nothing new
         (168.0, other, False, [0]),
         (168.0, last, False, []),
-        (168.0, third, False, [0]),  # but now it may
+        (168.0, third, False, [0]),  # but its checksum has changed
     ):
         clock.monotonic = lambda second=second: second
         side.heard.put((2, heard)), side.thread._turn()
         told = [(node, decode(message)[2]) for node, message in side.said]
         assert [said[0] for node, said in told if node == 2] == asks, second
         assert len(told) - len(asks) == tells, second
-        for message in (other, last, third, last):  # with another node it is its own affair
+        for message in (other, last, third, last):  # each peer has its own state
             side.thread._answer(3, message)
         side.said.clear()
-    for second, said in ((168.5, 0), (169.0, 2), (169.5, 0), (170.0, 2)):  # it looks once a second
+    # tables are scanned once a second
+    for second, said in ((168.5, 0), (169.0, 2), (169.5, 0), (170.0, 2)):
         in_database(side, f"INSERT INTO domain (domain) VALUES ('{second}')")
         clock.monotonic = lambda second=second: second
         side.heard.put((2, b"?")), side.thread._turn()
@@ -192,9 +191,7 @@ def test_when_a_node_tells_what_it_has_and_when_it_asks(child, tmp_path, monkeyp
         side.said.clear()
 
 
-def test_a_thread_rests_until_something_is_due_and_longer_after_a_long_look(
-    child, tmp_path, monkeypatch
-):
+def test_thread_sleeps_until_due_and_longer_after_slow_scan(child, tmp_path, monkeypatch):
     thread, clock, waits = Side(child, tmp_path, 1).thread, [100.0], []
     monkeypatch.setattr(provisioning, "time", SimpleNamespace(monotonic=lambda: clock[-1]))
 
@@ -210,7 +207,7 @@ def test_a_thread_rests_until_something_is_due_and_longer_after_a_long_look(
     assert waits == [1, 0, 2, 2, 2, 1, 5, 2]
 
 
-def test_a_thread_outlives_the_troubles_of_its_database(child, tmp_path, lines):
+def test_thread_survives_database_errors(child, tmp_path, lines):
     thread, done = Side(child, tmp_path, 1).thread, []
     troubles = iter((Unavailable(), None, BadStatement("no"), None, SystemExit()))
 
@@ -227,7 +224,7 @@ def test_a_thread_outlives_the_troubles_of_its_database(child, tmp_path, lines):
     assert "rows not shared reason=no" in lines[-1]
 
 
-def test_what_passes_between_the_thread_and_the_process(child):
+def test_messages_pass_between_thread_and_process(child):
     changes, child.clusterer, bell = [], Mailbox.open(4_096), os.eventfd(0, os.EFD_NONBLOCK)
     between = Provisioning(child, SimpleNamespace(changed=changes.append), bell)
     for _ in range(WAITING + 1):
@@ -240,7 +237,7 @@ def test_what_passes_between_the_thread_and_the_process(child):
     os.close(bell)
 
 
-def test_a_node_of_a_cluster_has_a_thread_that_shares_its_tables(child, monkeypatch):
+def test_cluster_node_starts_row_replication_thread(child, monkeypatch):
     seen: queue.SimpleQueue[Any] = queue.SimpleQueue()
     work = lambda self: seen.put(([*self._rows.known.tables], threading.current_thread().daemon))  # noqa: E731
     monkeypatch.setattr(RowThread, "work", work)
@@ -259,13 +256,13 @@ def in_database(side: Side, statement: str) -> list[tuple[Any, ...]]:
         return database.execute(statement).fetchall()
 
 
-def test_a_row_that_was_changed_on_one_node_is_changed_in_its_place_on_the_other(child, tmp_path):
+def test_changed_row_is_updated_in_place_on_peer(child, tmp_path):
     one, other = Side(child, tmp_path, 1), Side(child, tmp_path, 2)
     in_database(other, "INSERT INTO domain (id, domain) VALUES (7, 'a.example')")
     talk(one, other)
     for side, attrs, now in ((one, "x=1", 9), (other, "x=2", 1)):
         in_database(side, f"UPDATE domain SET attrs = '{attrs}'")
-        side.thread._rows.look(now)  # what is later wins, though its clock is slow
+        side.thread._rows.look(now)  # the later change wins despite a slow clock
         side.thread._tell_at = 0.0
         talk(one, other)
         for each, number in ((one, 1), (other, 7)):
@@ -273,8 +270,8 @@ def test_a_row_that_was_changed_on_one_node_is_changed_in_its_place_on_the_other
             assert found == [(number, "a.example", attrs)]
 
 
-def test_what_cannot_be_shared_keeps_no_other_row_out(child, tmp_path, lines):
-    """A table that has no key or is missing, a row that is refused, and one that is too long."""
+def test_unshareable_rows_do_not_block_others(child, tmp_path, lines):
+    """The cases are a keyless or missing table, a rejected row and an oversized row."""
     one, other = (Side(child, tmp_path, number, "keyless", "domain") for number in (1, 2))
     judge = "WHEN NEW.domain LIKE 'bad%' BEGIN SELECT RAISE(ABORT, 'no'); END"
     in_database(other, f"CREATE TRIGGER judge BEFORE INSERT ON domain {judge}")
@@ -285,7 +282,7 @@ def test_what_cannot_be_shared_keeps_no_other_row_out(child, tmp_path, lines):
     rows += ", ('z.example', ''), ('long too', printf('%.*c', 131072, 'x'))"
     in_database(one, f"INSERT INTO domain (domain, attrs) VALUES {rows}")
     talk(one, other)
-    other.thread._futile.clear()  # as a minute later
+    other.thread._futile.clear()  # as if a minute had passed
     one.thread._tell_at = 0.0
     talk(one, other)
     found = in_database(other, "SELECT domain FROM domain ORDER BY domain")
@@ -305,7 +302,8 @@ def test_a_table_of_several_pages_is_read_to_its_end(child, tmp_path, monkeypatc
     for name in ("provisioning.PAGE", "provisioned_table.PAGE"):
         monkeypatch.setattr(f"workers.storage.{name}", 4)
     monkeypatch.setattr(provisioning, "parts", lambda some, most=50: parts(some, most))
-    monkeypatch.setattr(provisioning, "MESSAGE_BYTES", 4_000)  # so it takes several answers
+    # so that several responses are needed
+    monkeypatch.setattr(provisioning, "MESSAGE_BYTES", 4_000)
     one, other = Side(child, tmp_path, 1, "domain"), Side(child, tmp_path, 2, "domain")
     numbers = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 81)"
     in_database(one, f"INSERT INTO domain (domain) {numbers} SELECT i || '.example' FROM n")
@@ -317,7 +315,8 @@ def test_a_table_of_several_pages_is_read_to_its_end(child, tmp_path, monkeypatc
         assert started.thread._rows.known.tables == side.thread._rows.known.tables
     in_database(one, "DELETE FROM domain WHERE id IN (9, 80)")
     assert look(one) == {"domain": [["80.example"], ["9.example"]]}
-    monkeypatch.setattr(provisioning, "BUCKETS", 1)  # as if each had more than is read at once
+    # as if each bucket had more records than are read at once
+    monkeypatch.setattr(provisioning, "BUCKETS", 1)
     monkeypatch.setattr(provisioning, "RECORDS_AT_ONCE", 2)
     assert len(pass_on(one, other)["domain"]) == 2
 
@@ -331,7 +330,7 @@ def config(config: Config) -> Config:
     return Config.model_validate({**kept, **more})
 
 
-def test_whoever_remembers_a_row_has_it_read_anew(child):
+def test_changed_rows_trigger_reload_in_their_readers(child):
     asked: list[Any] = []
     readers = RowReaders(child, SimpleNamespace(ask=asked.append))  # type: ignore[arg-type]
     child.tables.shards.spread([1])
@@ -346,7 +345,7 @@ def test_whoever_remembers_a_row_has_it_read_anew(child):
         readers.changed({"own": [["1"]], table: [["1"]]})
         assert asked.pop().kind == Kind.GATEWAYS
     readers._child = SimpleNamespace(config=child.config, tables=SimpleNamespace(access=None))
-    readers.changed({"subscriber": [["alice", "a"]]})  # on a node that asks for no passwords
+    readers.changed({"subscriber": [["alice", "a"]]})  # on a node without authentication
 
 
 @pytest.mark.parametrize(
@@ -354,11 +353,11 @@ def test_whoever_remembers_a_row_has_it_read_anew(child):
     [
         ({"uri": [["carol", "example.com", "c"]] * (MANY - 2)}, True),
         ({"uri": [["carol", "example.com", "c"]] * (MANY - 1)}, False),
-        ({"subscriber": [["7"]]}, False),  # of a table that has other unique columns, or none
+        ({"subscriber": [["7"]]}, False),  # a table with other unique columns, or none
         ({"dbaliases": [["7"]]}, False),
     ],
 )
-def test_what_is_cached_of_a_user_goes_with_his_row(child, more, is_kept):
+def test_changed_subscriber_row_invalidates_cache(child, more, is_kept):
     now = int(time.time())
     answers = cache_of(child, child.tables.access)
     keys = [kept_under(child.config, user, "example.com")[0] for user in ("alice", "bob")]
@@ -371,7 +370,7 @@ def test_what_is_cached_of_a_user_goes_with_his_row(child, more, is_kept):
 
 
 @pytest.mark.parametrize(("table", "kind"), [("dbaliases", AliasQuestion), ("uri", UrisQuestion)])
-def test_what_is_cached_of_other_names_goes_with_their_rows(child, table, kind):
+def test_changed_alias_or_uri_row_invalidates_cache(child, table, kind):
     now, answers = int(time.time()), cache_of(child, child.tables.access)
     keys = [kind(user, b"example.com").key for user in (b"Alice", b"bob")]
     for key in keys:
@@ -384,15 +383,15 @@ def test_what_is_cached_of_other_names_goes_with_their_rows(child, table, kind):
 
 @pytest.mark.parametrize(
     ("steps", "waits"),
-    [  # the second, how many rows are there and what they say, and how many changes are told
+    [  # each step: time in seconds, row count, row content, number of changes reported
         ([(1, 49, 0, 21), (2, 49, 1, 49), (3, 25, 1, 24), (4, 20, 2, 25)], 0),
         ([(1, 1, 0, 0), (2, 1, 1, 1), (60, 1, 1, 0), (61, 1, 1, 69), (62, 1, 1, 0)], 1),
         ([(1, 30, 0, 0), (61, 30, 0, 40), (62, 0, 0, 0), (121, 0, 0, 0), (122, 0, 0, 30)], 2),
         ([(1, 0, 0, 0), (60, 70, 0, 0), (61, 0, 0, 0), (120, 0, 0, 0), (121, 0, 0, 70)], 2),
     ],
 )
-def test_a_table_that_is_suddenly_empty_is_waited_for(child, tmp_path, lines, steps, waits):
-    """Many fill a table anew: no other node may lose its users meanwhile."""
+def test_mass_deletion_is_replicated_only_after_a_delay(child, tmp_path, lines, steps, waits):
+    """Tables are often emptied and refilled, and peers must not lose their users meanwhile."""
     side, now, before = Side(child, tmp_path, 1, "domain"), wall_ms(), None
     for second, count, said, told in [(0, 70, 0, 70), *steps]:
         if (count, said) != before:
@@ -406,8 +405,8 @@ def test_a_table_that_is_suddenly_empty_is_waited_for(child, tmp_path, lines, st
 
 
 @pytest.mark.parametrize("is_new", [False, True])
-def test_what_was_written_in_the_last_seconds_may_be_written_again_unseen(is_new):
-    """MariaDB tells when a table was written to in whole seconds."""
+def test_recent_update_time_is_not_trusted_as_change_marker(is_new):
+    """MariaDB reports a table's update time in whole seconds."""
     rows = [SimpleNamespace(table_name="domain", update_time="09:00:07", is_new=is_new)]
     rows.append(SimpleNamespace(table_name="uri", update_time=None, is_new=None))
     found = SimpleNamespace(all=lambda: rows)
@@ -421,7 +420,7 @@ def away(*_: object) -> None:
 
 
 def pass_on(one: Side, other: Side) -> dict[str, Any]:
-    """What has changed at the other one when it has asked once; nobody looks at its tables."""
+    """Pull once from `one` into `other` without scanning; return the keys changed on `other`."""
     rows = other.thread._rows
     found = rows.take(one.thread._rows.answer(0, rows.known.sums))
     return {table: sorted(keys) for table, keys in found.items()}
@@ -434,7 +433,7 @@ def look(side: Side, now_ms: int = 0) -> dict[str, Any]:
 
 @pytest.fixture
 def by_checksums(monkeypatch: pytest.MonkeyPatch) -> None:
-    """As in PostgreSQL and MySQL, a write that is undone leaves no trace."""
+    """Detect changes by content, so an undone write leaves no trace, as in PostgreSQL and MySQL."""
 
     def traces(connection: Any, tables: list[str]) -> Any:
         return [connection.exec_driver_sql(f"SELECT * FROM {name}").all() for name in tables]
@@ -443,7 +442,7 @@ def by_checksums(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.usefixtures("by_checksums")
-def test_what_came_from_another_node_and_is_undone_at_once_is_undone_there(child, tmp_path):
+def test_immediate_undo_of_replicated_change_is_replicated_back(child, tmp_path):
     one, other = (Side(child, tmp_path, number) for number in (1, 2))
     first = "INSERT INTO domain (id, domain, attrs) VALUES (1, 'a', 'old')"
     in_database(one, first), look(one), look(other), pass_on(one, other), look(other)
@@ -463,7 +462,7 @@ def test_what_came_from_another_node_and_is_undone_at_once_is_undone_there(child
 
 
 @pytest.mark.usefixtures("by_checksums")
-def test_what_is_written_during_a_look_and_undone_after_it_is_undone(child, tmp_path, monkeypatch):
+def test_write_during_scan_and_later_undo_are_both_detected(child, tmp_path, monkeypatch):
     side, traces = Side(child, tmp_path, 1, "domain"), provisioning._traces
 
     def come_between(*asked: Any) -> Any:
@@ -479,8 +478,8 @@ def test_what_is_written_during_a_look_and_undone_after_it_is_undone(child, tmp_
 
 
 @pytest.mark.parametrize(("records", "letters"), [(100, 0), (20, 300)])
-def test_each_answer_passes_between_processes(child, tmp_path, monkeypatch, records, letters):
-    """Many removals, which have no rows, or a few long rows."""
+def test_each_response_fits_message_size_limit(child, tmp_path, monkeypatch, records, letters):
+    """The cases are many removals, which have no rows, and a few long rows."""
     monkeypatch.setattr(provisioning, "MESSAGE_BYTES", 2_000)
     side, keys = Side(child, tmp_path, 1, "domain"), [[f"{n}.example"] for n in range(records)]
     rows = side.thread._rows
@@ -499,8 +498,8 @@ def test_each_answer_passes_between_processes(child, tmp_path, monkeypatch, reco
     assert sorted(record.key for each in answers for record in each.records) == sorted(keys)
 
 
-def test_answers_go_bucket_by_bucket_through_all_tables(child, tmp_path, monkeypatch):
-    """A record that is too long hides none of its bucket."""
+def test_responses_cover_all_tables_bucket_by_bucket(child, tmp_path, monkeypatch):
+    """An oversized record does not hide the others in its bucket."""
     monkeypatch.setattr(provisioning, "MESSAGE_BYTES", 1)
     side = Side(child, tmp_path, 1)
     names = sorted(map(str, range(200)), key=lambda name: number_of("domain", [name]))
@@ -520,14 +519,14 @@ def test_answers_go_bucket_by_bucket_through_all_tables(child, tmp_path, monkeyp
     assert sorted(told) == sorted((short, names[0], names[-1], "alice"))
 
 
-def test_a_number_is_changed_though_python_hashes_both_alike(child, tmp_path):
+def test_change_between_numbers_with_equal_python_hash_is_detected(child, tmp_path):
     side = Side(child, tmp_path, 1, "dr_rules")
     in_database(side, "INSERT INTO dr_rules (groupid, prefix, priority) VALUES ('0', '49', -1)")
     look(side), in_database(side, "UPDATE dr_rules SET priority = -2")
     assert look(side) == {"dr_rules": [["49", "0"]]}
 
 
-def test_several_rows_of_one_key_become_more_others_and_fewer(child, tmp_path):
+def test_rows_that_share_a_key_can_be_added_changed_and_removed(child, tmp_path):
     one, other = (Side(child, tmp_path, number, "dr_rules") for number in (1, 2))
     new = "INSERT INTO dr_rules (ruleid, groupid, prefix, priority)"
     query = "SELECT groupid, priority, gwlist FROM dr_rules ORDER BY 1, 2"
@@ -553,8 +552,8 @@ def test_several_rows_of_one_key_become_more_others_and_fewer(child, tmp_path):
         ("PRIMARY KEY (name), UNIQUE (binding_URI), UNIQUE (name, site)", ["sip:b"]),
     ],
 )
-def test_a_table_of_ones_own_is_known_by_its_keys(child, tmp_path, monkeypatch, keys, second):
-    """PostgreSQL makes small letters of a column's name."""
+def test_custom_table_rows_are_identified_by_its_keys(child, tmp_path, monkeypatch, keys, second):
+    """PostgreSQL lowercases column names."""
     monkeypatch.setattr("workers.storage.provisioned_table.PAGE", 2)
     one, other = (Side(child, tmp_path, number, "own") for number in (1, 2))
     name = "name TEXT DEFAULT (hex(randomblob(9)))"
@@ -568,9 +567,7 @@ def test_a_table_of_ones_own_is_known_by_its_keys(child, tmp_path, monkeypatch, 
     assert found == [("sip:a", "\ufffd"), ("sip:b", "new"), ("sip:c", "\ufffd")]
 
 
-def test_a_table_that_cannot_be_shared_is_named_each_time_that_it_becomes_so(
-    child, tmp_path, lines
-):
+def test_table_is_logged_each_time_it_becomes_unshareable(child, tmp_path, lines):
     side, told = Side(child, tmp_path, 1, "dr_groups"), []
     key, both = "id INTEGER PRIMARY KEY", "username, domain"
     for columns in (both, both, f"{key}, {both}", f"{key}, username", f"{key}, {both}", ""):
@@ -581,7 +578,7 @@ def test_a_table_that_cannot_be_shared_is_named_each_time_that_it_becomes_so(
     assert told == [1, 1, 1, 2, 2, 3]
 
 
-def test_rows_are_removed_changed_and_added_together_where_no_notes_were_kept(child, tmp_path):
+def test_delete_update_and_insert_apply_together_without_version_table(child, tmp_path):
     one, other = (Side(child, tmp_path, number, "domain") for number in (1, 2))
     in_database(other, "DROP TABLE sipherd_provisioned"), other.thread._rows.load(0), look(other)
     for rows in ("('a', 1), ('b', 1)", "('b', 2), ('c', 2)"):
@@ -592,7 +589,7 @@ def test_rows_are_removed_changed_and_added_together_where_no_notes_were_kept(ch
     assert found == [("b", "2"), ("c", "2")]
 
 
-def test_whose_row_wins(child, tmp_path):
+def test_conflicting_rows_converge_on_one_winner(child, tmp_path):
     sides = [Side(child, tmp_path, number, "domain") for number in (1, 2)]
     in_database(sides[0], "ALTER TABLE domain ADD COLUMN more DEFAULT 'here alone'")
 
@@ -628,7 +625,7 @@ def test_whose_row_wins(child, tmp_path):
     assert agreed(6_000) == ""
 
 
-def test_a_row_that_nobody_has_looked_at_yet_is_neither_told_nor_written_over(child, tmp_path):
+def test_unscanned_local_change_is_neither_sent_nor_overwritten(child, tmp_path):
     one, other = (Side(child, tmp_path, number, "domain") for number in (1, 2))
     in_database(one, "INSERT INTO domain (domain) VALUES ('a'), ('b')"), look(one), look(other)
     in_database(one, "UPDATE domain SET attrs = 'unseen' WHERE domain = 'a'")
@@ -637,10 +634,10 @@ def test_a_row_that_nobody_has_looked_at_yet_is_neither_told_nor_written_over(ch
     assert in_database(other, "SELECT domain, attrs FROM domain") == [("b", "unseen")]
 
 
-def test_tables_are_looked_through_when_they_may_have_changed(child, tmp_path, monkeypatch):
+def test_tables_are_scanned_only_when_they_may_have_changed(child, tmp_path, monkeypatch):
     side = Side(child, tmp_path, 1, "domain")
     rows = side.thread._rows
-    for name in "ab":  # a new connection counts the writes anew
+    for name in "ab":  # a new connection restarts the change counter
         rows.reading.drop_connection(), look(side), rows.reading.drop_connection()
         in_database(side, f"INSERT INTO domain (domain) VALUES ('{name}')")
         with monkeypatch.context() as patched, pytest.raises(Unavailable):
@@ -653,7 +650,7 @@ def test_tables_are_looked_through_when_they_may_have_changed(child, tmp_path, m
         assert look(side) == {}, "nobody has written"
 
 
-def test_what_is_undone_after_a_look_that_failed_half_way_is_undone(child, tmp_path, monkeypatch):
+def test_undo_after_half_finished_scan_is_detected(child, tmp_path, monkeypatch):
     side = Side(child, tmp_path, 1, "domain")
     rows = side.thread._rows
     in_database(side, "INSERT INTO domain (domain, attrs) VALUES ('a', 'old')"), look(side)
@@ -667,9 +664,7 @@ def test_what_is_undone_after_a_look_that_failed_half_way_is_undone(child, tmp_p
     assert rows.known.root == root
 
 
-def test_a_database_that_is_restored_meanwhile_gets_from_the_others_what_it_has_lost(
-    child, tmp_path
-):
+def test_restored_database_recovers_lost_changes_from_peers(child, tmp_path):
     one, other = (Side(child, tmp_path, number, "domain") for number in (1, 2))
     in_database(one, "INSERT INTO domain (domain) VALUES ('changed'), ('removed')")
     look(one), look(other), pass_on(one, other), in_database(one, f"VACUUM INTO '{tmp_path}/copy'")
@@ -684,7 +679,7 @@ def test_a_database_that_is_restored_meanwhile_gets_from_the_others_what_it_has_
     assert (look(one), in_database(one, query)) == ({}, [("added", "new"), ("changed", "new")])
 
 
-def test_changes_are_read_anew_though_the_database_left_half_way(child, tmp_path, monkeypatch):
+def test_changes_are_reported_despite_outage_halfway(child, tmp_path, monkeypatch):
     one, other = (Side(child, tmp_path, number) for number in (1, 2))
     add_user(one.url, "alice", "example.com", "example.com", "secret"), look(other)
     in_database(one, "INSERT INTO domain (domain) VALUES ('a')")

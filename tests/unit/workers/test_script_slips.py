@@ -1,4 +1,4 @@
-"""What a routing script is told before it serves, and that nothing is said of good ones."""
+"""Tests for the policy linter: its errors and warnings, and no false positives."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def slips(file: Path, config: Config | None = None, doubts: bool = False) -> lis
 
 
 @pytest.mark.parametrize("file", SCRIPTS, ids=lambda file: file.stem)
-def test_our_own_scripts_have_none(file):
+def test_shipped_policies_pass_lint(file):
     settings = file.with_name("sipherd.toml") if file.stem == "routing" else file
     assert slips(file, load(settings.with_suffix(".toml")), doubts=True) == []
 
@@ -57,7 +57,7 @@ TIMED = "from proxy.routing.server import every\n" + "\n".join(
         (TIMED, ""),
     ],
 )
-def test_a_script_that_no_worker_can_use(text, told, tmp_path):
+def test_unusable_policy_is_rejected(text, told, tmp_path):
     file = written(tmp_path, f"async def on_request(request): pass\n{text}\n")
     if not told:
         assert len(load_policy(file).works) == SCRIPT_TIMERS
@@ -93,13 +93,13 @@ def test_a_script_that_no_worker_can_use(text, told, tmp_path):
         ),
     ],
 )
-def test_what_fails_at_the_first_call_is_told_before(text, told, tmp_path):
+def test_errors_that_would_fail_first_call_are_reported(text, told, tmp_path):
     file = written(tmp_path, text + "\n")
     assert slips(file) == told
 
 
 @pytest.mark.compiled
-def test_attributes_that_nobody_has(tmp_path):
+def test_unknown_attributes_are_reported(tmp_path):
     file = written(
         tmp_path,
         "from proxy.routing.request import Request\n"
@@ -193,7 +193,7 @@ async def on_request(request):
         ("user: object = request.authorize()\n    return user.name", "request.authorize"),
     ],
 )
-def test_what_nobody_awaits(text, name, tmp_path):
+def test_missing_await_is_reported(text, name, tmp_path):
     file = written(tmp_path, f"{HELPERS}    {text}\n")
     (told,) = slips(file)
     assert told.partition(": ")[2] == f"{name}() is never awaited: write `await {name}(...)`."
@@ -240,14 +240,14 @@ def refuse(file: Path) -> None:
         "        asked = request.http_get('http://x/')\n    ask()\n    await asked",
     ],
 )
-def test_what_is_awaited_later_or_needs_no_await(text, tmp_path):
+def test_deferred_or_unneeded_await_is_accepted(text, tmp_path):
     file = written(tmp_path, f"{HELPERS}    {text}\n")
     assert slips(file) == []
     refuse(file)
 
 
-def test_what_functions_hand_on_to_each_other(tmp_path):
-    """Also to those above them, and to their own class."""
+def test_request_is_tracked_through_function_calls(tmp_path):
+    """This includes calls to functions defined earlier and to methods of the same class."""
     file = written(
         tmp_path,
         "from functools import lru_cache\n"
@@ -275,7 +275,7 @@ def test_what_functions_hand_on_to_each_other(tmp_path):
     ]
 
 
-def test_how_a_function_is_known_to_have_a_request(tmp_path):
+def test_request_parameters_are_inferred_from_calls(tmp_path):
     file = written(
         tmp_path,
         "async def on_request(request, /):\n    request.qq, request.qq\n"
@@ -304,7 +304,7 @@ def test_how_a_function_is_known_to_have_a_request(tmp_path):
         ("def first(self, a, b): self.looks(a, b, 3)\n    def looks(self, ", "guard.first("),
     ],
 )
-def test_a_method_has_the_request_where_python_puts_it(method, call, tmp_path):
+def test_request_argument_position_accounts_for_method_binding(method, call, tmp_path):
     file = written(
         tmp_path,
         f"class Guard:\n    {method}user, asked, more=3):\n        user.aa, asked.qq, more.zz\n"
@@ -313,7 +313,7 @@ def test_a_method_has_the_request_where_python_puts_it(method, call, tmp_path):
     assert [each.partition(": ")[2] for each in slips(file)] == ["a request has no attribute `qq`."]
 
 
-def test_a_function_is_given_a_request_and_its_reply_at_any_place(tmp_path):
+def test_request_and_reply_are_tracked_at_any_argument_position(tmp_path):
     file = written(
         tmp_path,
         "async def on_request(request): pass\n"
@@ -325,7 +325,7 @@ def test_a_function_is_given_a_request_and_its_reply_at_any_place(tmp_path):
     ]
 
 
-def test_modules_that_the_script_imports(tmp_path, monkeypatch):
+def test_imported_modules_are_linted(tmp_path, monkeypatch):
     monkeypatch.syspath_prepend(tmp_path)
     module, file = tmp_path / "house_rules.py", tmp_path / "policy.py"
     module.write_text(
@@ -359,7 +359,7 @@ def test_modules_that_the_script_imports(tmp_path, monkeypatch):
     ]
 
 
-def test_each_of_many_modules_is_read_by_its_own_names(tmp_path, monkeypatch):
+def test_each_imported_module_is_linted_in_its_own_namespace(tmp_path, monkeypatch):
     monkeypatch.syspath_prepend(tmp_path)
     names = {"house_a": "hide", "house_b": "park", "house_c": "change_from"}
     for name, call in names.items():
@@ -467,7 +467,7 @@ def test_each_of_many_modules_is_read_by_its_own_names(tmp_path, monkeypatch):
         ("if request.must_authenticate:\n        await request.authorize()", ""),
     ],
 )
-def test_what_does_not_fit_the_configuration(text, told, tmp_path):
+def test_calls_that_do_not_match_configuration_are_reported(text, told, tmp_path):
     file, settings = tmp_path / "policy.py", tmp_path / "s.toml"
     file.write_text(
         f"ROW = 'SELECT 1 WHERE :user = 1'\nasync def on_request(request):\n    {text}\n"
@@ -482,7 +482,7 @@ def test_what_does_not_fit_the_configuration(text, told, tmp_path):
     assert slips(file, load(settings)) == ([f"3: {told}"] if told else [])
 
 
-def test_a_script_that_was_replaced_stays_while_a_call_runs_by_it(tmp_path):
+def test_replaced_policy_is_kept_while_a_request_uses_it(tmp_path):
     script = load_policy(written(tmp_path, "async def on_request(request): pass\n"))
     running = script.on_request(None)
     assert not script.let_go()
@@ -495,7 +495,7 @@ def test_a_script_that_was_replaced_stays_while_a_call_runs_by_it(tmp_path):
 @pytest.mark.parametrize(
     "call", ["park('1')", "fetch('1')", "on_hang_up('a')", "create_dialog()", "profile_size('a')"]
 )
-def test_what_wants_tracked_calls(call, tmp_path):
+def test_dialog_features_require_dialog_tracking(call, tmp_path):
     file, settings = tmp_path / "policy.py", tmp_path / "s.toml"
     name = call.partition("(")[0]
     awaited = "await " if name == "fetch" else ""
@@ -518,8 +518,8 @@ def test_what_wants_tracked_calls(call, tmp_path):
         "@again\ndef other(request):\n    request.{}()",
     ],
 )
-def test_what_workers_have_to_know_of_a_script(other, is_imported, tmp_path, monkeypatch):
-    """What both sides say is kept only for who may be moved, wherever the script does that."""
+def test_features_used_by_policy_are_detected(other, is_imported, tmp_path, monkeypatch):
+    """The SDP of both legs is stored only if the policy can transfer calls, in any module."""
     monkeypatch.syspath_prepend(tmp_path)
     monkeypatch.setattr(sys, "dont_write_bytecode", True)
     known = dict.fromkeys(("transfer", "park", "on_hang_up"), (True, False, False))
@@ -534,7 +534,7 @@ def test_what_workers_have_to_know_of_a_script(other, is_imported, tmp_path, mon
         assert (script.transfers, script.hides, script.renames) == wanted
 
 
-def test_modules_in_a_plain_folder_are_its_own_too(tmp_path, monkeypatch):
+def test_modules_in_namespace_packages_count_as_policy_code(tmp_path, monkeypatch):
     monkeypatch.syspath_prepend(tmp_path)
     (tmp_path / "own").mkdir()
     (tmp_path / "own" / "rules.py").write_text("def other(request):\n    request.hide()")
@@ -549,7 +549,7 @@ def test_modules_in_a_plain_folder_are_its_own_too(tmp_path, monkeypatch):
         del sys.modules["own"], sys.modules["own.rules"], sys.modules["sealed"]
 
 
-def test_what_other_settings_switch_on_may_be_used(tmp_path):
+def test_features_enabled_indirectly_are_accepted(tmp_path):
     file = written(
         tmp_path, "async def on_request(r): r.ban('192.0.2.9', 60), r.http_post('h', b'')"
     )
@@ -557,7 +557,7 @@ def test_what_other_settings_switch_on_may_be_used(tmp_path):
     assert slips(file, Config.model_validate(given)) == []
 
 
-def test_work_by_the_clock(tmp_path):
+def test_periodic_tasks_are_linted(tmp_path):
     file, settings = tmp_path / "policy.py", tmp_path / "s.toml"
     file.write_text(
         "from proxy.routing.server import every; from proxy.routing import server as clock\n"
@@ -590,7 +590,7 @@ def test_work_by_the_clock(tmp_path):
     assert not any("vips" in each for each in slips(file, load(settings)))
 
 
-def test_what_may_be_there_is_not_a_slip(tmp_path):
+def test_dynamically_defined_names_are_not_errors(tmp_path):
     file = written(
         tmp_path,
         "from __future__ import annotations\n"
@@ -607,14 +607,14 @@ def test_what_may_be_there_is_not_a_slip(tmp_path):
     assert (slips(file), load_policy(file).namespace["_HERE"]) == ([], str(file))
 
 
-def test_every_slip_is_told_and_why_a_script_cannot_be_read(tmp_path):
+def test_all_errors_and_unreadable_policy_are_reported(tmp_path):
     file = written(tmp_path, "async def on_request(request):\n" + "    request.qq\n" * 30)
     assert slips(file) == [f"{line}: a request has no attribute `qq`." for line in range(2, 32)]
     with pytest.raises(ConfigError, match="cannot be read: Is a directory"):
         compile_script(tmp_path)
 
 
-def test_a_reload_refuses_what_is_new_and_keeps_what_serves(tmp_path):
+def test_reload_rejects_new_lint_errors_but_accepts_running_policy(tmp_path):
     script, file = tmp_path / "policy.py", tmp_path / "s.toml"
     script.write_text("async def on_request(request):\n    nothing()\n")
     file.write_text('[routing]\nscript = "policy.py"\n')
@@ -637,7 +637,7 @@ def test_a_reload_refuses_what_is_new_and_keeps_what_serves(tmp_path):
     assert read_revision(config, serving).config == config
 
 
-def test_a_reload_refuses_settings_that_the_script_needs(tmp_path):
+def test_reload_rejects_removing_settings_that_policy_needs(tmp_path):
     script, file = tmp_path / "policy.py", tmp_path / "s.toml"
     script.write_text("async def on_request(request):\n    await request.relay_to('north')\n")
     gateways = '[gateways.north.members]\nn = { uri = "sip:192.0.2.50" }\n'
@@ -699,7 +699,7 @@ async def on_request(request):
         ),
     ],
 )
-def test_what_the_parts_of_a_request_do_not_have(text, told, tmp_path):
+def test_unknown_attributes_of_request_parts_are_reported(text, told, tmp_path):
     file = written(tmp_path, f"{BELOW}    {text}\n")
     assert slips(file) == [f"9: {told}"]
 
@@ -809,13 +809,13 @@ def test_what_the_parts_of_a_request_do_not_have(text, told, tmp_path):
         ),
     ],
 )
-def test_what_works_and_nobody_can_want(text, told, tmp_path):
+def test_legal_but_suspicious_code_gives_warning(text, told, tmp_path):
     file = written(tmp_path, f"{BELOW}    {text}\n")
     assert slips(file, doubts=True) == [f"9: {told}"]
     assert slips(file) == [], "a reload takes it"
 
 
-def test_a_function_that_is_given_the_request_holds_up_calls_as_well(tmp_path):
+def test_blocking_call_in_helper_function_gives_warning(tmp_path):
     file = written(
         tmp_path,
         "import time\ndef wait_for(request):\n    time.sleep(3)\n"
@@ -826,7 +826,7 @@ def test_a_function_that_is_given_the_request_holds_up_calls_as_well(tmp_path):
     assert told.startswith("3: time.sleep() blocks all calls of this worker: ")
 
 
-def test_what_no_case_matches(tmp_path):
+def test_str_pattern_matched_against_bytes_gives_warning(tmp_path):
     file = written(
         tmp_path,
         f"{BELOW}    match number:\n        case b'3': pass\n        case '1' | b'2': pass\n",
@@ -872,12 +872,12 @@ def test_what_no_case_matches(tmp_path):
         "request.worker.resolve(number, 0, b'', print)",
     ],
 )
-def test_nobody_is_alarmed_without_need(text, tmp_path):
+def test_valid_code_gives_no_warning(text, tmp_path):
     file = written(tmp_path, f"{BELOW}    {text}\n")
     assert slips(file, doubts=True) == []
 
 
-def test_a_policy_serves_on_when_its_file_is_another_or_has_gone(tmp_path):
+def test_running_policy_is_unaffected_by_changed_or_deleted_file(tmp_path):
     file = written(tmp_path, "async def on_request(request): pass\n")
     code = compile_script(file)
     script = run_script(code, file)
@@ -887,7 +887,7 @@ def test_a_policy_serves_on_when_its_file_is_another_or_has_gone(tmp_path):
     refuse_forgotten(code, script, file)
 
 
-def test_who_parks_callers_is_told_that_they_hear_nothing(tmp_path):
+def test_parking_without_music_on_hold_gives_warning(tmp_path):
     file, script = tmp_path / "sipherd.toml", tmp_path / "policy.py"
     script.write_text(
         "async def on_request(r):\n    r.anchor_media(caller='a')\n    r.park('701')\n"
@@ -911,4 +911,4 @@ def test_who_parks_callers_is_told_that_they_hear_nothing(tmp_path):
     script.write_text("async def on_request(request):\n    request.park('701', music='sip:a@b')\n")
     file.write_text(settings)
     policy = run_script(compile_script(script), script)
-    assert list(remarks_on(policy, script, load(file))) == []  # a media server plays
+    assert list(remarks_on(policy, script, load(file))) == []  # a media server plays the music

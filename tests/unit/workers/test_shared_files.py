@@ -1,4 +1,4 @@
-"""Shared files and listeners of a node that has more than one or two of each."""
+"""Tests for shared files and listeners on a node that has several of each."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ def with_all(config: Config, **sections: Any) -> Config:
     return Config.model_validate(kept | sections)
 
 
-def test_no_start_hashes_as_another_or_finds_the_counters_of_an_upgrade(config, log, tmp_path):
+def test_each_start_has_new_hash_seeds_and_removes_upgrade_counters(config, log, tmp_path):
     config = with_all(config, dialog={"enabled": True, "capacity": 100}, flood={"enabled": True})
     seeds = set()
     for _ in range(2):
@@ -31,7 +31,7 @@ def test_no_start_hashes_as_another_or_finds_the_counters_of_an_upgrade(config, 
     assert len(seeds) == 6
 
 
-def test_an_upgrade_goes_on_with_the_inbox_of_every_worker(config, log, tmp_path):
+def test_upgrade_inherits_inbox_of_every_worker(config, log, tmp_path):
     config = with_all(config, workers={"udp": 3})
     tables = open_tables(config, log)
     tables.inbox(2).push(0, b"", 0, b"late")
@@ -40,7 +40,7 @@ def test_an_upgrade_goes_on_with_the_inbox_of_every_worker(config, log, tmp_path
     tables.close(clean=True)
 
 
-def test_each_cluster_of_a_node_is_synced_by_itself(config, log):
+def test_synced_state_is_per_cluster(config, log):
     first = {"bind": "tcp://127.0.0.1", "peers": {2: "tcp://127.0.0.2"}, "contents": ["location"]}
     second = {"id": 5, "peers": {3: "tcp://127.0.0.3"}, "contents": ["limits"]}
     tables = open_tables(with_all(config, cluster=first | {"further": [second]}), log)
@@ -49,7 +49,7 @@ def test_each_cluster_of_a_node_is_synced_by_itself(config, log):
     tables.close(clean=True)
 
 
-def test_the_log_says_what_has_become_of_another_capacity(config, log, lines):
+def test_capacity_change_outcome_is_logged(config, log, lines):
     for capacity in (300, 100, 400):
         tables = open_tables(with_all(config, location={"capacity": capacity}), log)
         for number in range(tables.location.count, 101):
@@ -60,7 +60,7 @@ def test_the_log_says_what_has_become_of_another_capacity(config, log, lines):
     assert "records=101 capacity=400" in resized
 
 
-def test_every_listener_is_handed_on_and_let_go(config):
+def test_every_stream_listener_is_handed_over_and_closed(config):
     hosts = [f"127.0.0.{number}:{free_port()}" for number in (1, 2)]
     config = with_all(config, listen={"tcp": hosts})
     streams = StreamTables.open(config)

@@ -1,4 +1,4 @@
-"""What reaches a node of a request that is under way at another one with the same address."""
+"""Tests for anycast: forwarding messages to the node that handles their transaction."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ PHONE = bytes(16)
 
 
 def siblings_at(world: World, mailbox: Mailbox, number: int = 2) -> Siblings:
-    """What the worker of a node knows of the others."""
+    """Create the anycast forwarder for a worker of node `number`."""
     cluster = SimpleNamespace(anycast=True)
     config = SimpleNamespace(node=SimpleNamespace(id=number), cluster=cluster)
     child: Any = SimpleNamespace(config=config, clusterer=mailbox)
@@ -36,7 +36,7 @@ def siblings_at(world: World, mailbox: Mailbox, number: int = 2) -> Siblings:
 
 
 class Node:
-    """Node 2 of two, which has heard of the calls that node 1 is setting up."""
+    """Node 2 of two, which has a replica of a call that node 1 is setting up."""
 
     def __init__(self, folder: Path, options: str = "") -> None:
         self.flow = Flow(folder)
@@ -55,14 +55,14 @@ class Node:
         self.siblings = siblings_at(self.world, self.mailbox)
 
     def gets(self, data: bytes) -> int:
-        """Which node it goes to; 0: it stays."""
+        """Receive `data` and return the node it is forwarded to, or 0 if it is handled here."""
         taken = self.siblings.takes(0, PHONE, data)
         node = self.told(data)
         assert taken == bool(node)
         return node
 
     def told(self, data: bytes = b"") -> int:
-        """Which node the clusterer is to give a datagram; 0: there is none."""
+        """Return the node to which the clusterer was asked to send a datagram, or 0 if none."""
         told = self.mailbox.take(9)
         if not told:
             return 0
@@ -72,7 +72,7 @@ class Node:
 
 
 def made_by(node: bytes) -> bytes:
-    """A nonce of a node."""
+    """Return a nonce that was issued by `node`."""
     return b"0" * 12 + node + b"0" * 28
 
 
@@ -94,11 +94,11 @@ def node(tmp_path: Path) -> Node:
         (b"192.0.2.9:5060;node=1;branch=z9hG4bKx", 0),
     ],
 )
-def test_a_response_goes_to_who_has_sent_the_request(node, via, to):
+def test_response_is_forwarded_to_node_that_sent_request(node, via, to):
     assert node.gets(b"SIP/2.0 200 OK\r\nVia: SIP/2.0/UDP " + via + b"\r\n\r\n") == to
 
 
-def test_a_response_is_known_by_the_via_of_its_listener_and_passed_on_with_that(node):
+def test_response_is_matched_by_listener_via_and_keeps_listener(node):
     node.world.listeners = (*node.world.listeners, Address.parse(b"198.51.100.1", 5070))
     response = b"SIP/2.0 200 OK\r\nVia: SIP/2.0/UDP 198.51.100.1:5070;node=1;branch=z9\r\n\r\n"
     assert siblings_at(node.world, node.mailbox).takes(1, PHONE, response)
@@ -107,17 +107,17 @@ def test_a_response_is_known_by_the_via_of_its_listener_and_passed_on_with_that(
 
 
 @pytest.mark.parametrize("own", [12, 259, 65_535])
-def test_a_node_of_several_digits_tells_its_own_vias_from_those_of_others(node, own):
+def test_multi_digit_node_id_in_via_is_recognized(node, own):
     node.siblings = siblings_at(node.world, node.mailbox, own)
     response = b"SIP/2.0 200 OK\r\nVia: SIP/2.0/UDP 192.0.2.100:5060;node=%d;branch=z9"
     assert (node.gets(response % 3), node.gets(response % own)) == (3, 0)
 
 
-def test_the_via_says_who_has_sent_a_request(node):
+def test_via_contains_node_id(node):
     assert node.world.worker.identity.vias == (b"Via: SIP/2.0/UDP 192.0.2.100:5060;node=2;branch=",)
 
 
-def test_who_sets_up_a_call_gets_what_belongs_to_that(node):
+def test_invite_retransmission_and_cancel_go_to_node_setting_up_call(node):
     alice = node.flow.phones["alice"]
     assert node.gets(alice.sent_before("INVITE")) == 1
     assert node.gets(alice.cancel()) == 1
@@ -128,8 +128,8 @@ def test_who_sets_up_a_call_gets_what_belongs_to_that(node):
     assert node.gets(alice.register()) == 0
 
 
-def test_who_has_heard_the_phone_gets_the_cancel(node):
-    """The record is that of another node, which has sent the same INVITE on."""
+def test_cancel_goes_to_node_that_last_changed_early_dialog(node):
+    """The dialog record belongs to another node, which has forwarded the same INVITE."""
     alice, tracker = node.flow.phones["alice"], node.world.worker.dialogs
     tracker.store.rules = DialogRules(node=3, anycast=True)
     ((key, _),) = tracker.store.table.scan(0, 100)[0]
@@ -139,14 +139,14 @@ def test_who_has_heard_the_phone_gets_the_cancel(node):
     assert node.gets(alice.in_dialog("INVITE")) == 1
 
 
-def test_the_ack_of_a_refusal_goes_to_who_repeats_that(node):
+def test_ack_for_failure_goes_to_node_that_retransmits_it(node):
     alice = node.flow.phones["alice"]
     node.world.worker.dialogs.store.rules = DialogRules(node=3, anycast=True)
     node.flow.run(["reply bob 603"])
     assert node.gets(alice.ack(alice.final_response())) == 3
 
 
-def test_who_has_the_call_gets_later_invites_and_their_acks(node):
+def test_reinvite_and_its_ack_go_to_node_that_owns_call(node):
     node.flow.run(["reply bob 200", "ack alice"])
     alice = node.flow.phones["alice"]
     first, again = str(alice.invite.cseq), alice.in_dialog("INVITE")
@@ -159,7 +159,7 @@ def test_who_has_the_call_gets_later_invites_and_their_acks(node):
     assert node.gets(alice.in_dialog("INVITE", cseq=first)) == 1
 
 
-def test_the_ack_that_begins_a_call_stays_whatever_its_number(node):
+def test_initial_ack_stays_local_even_with_large_cseq(node):
     alice = node.flow.phones["alice"]
     alice.cseq = 70_000
     node.flow.run(["invite alice bob", "reply bob 200", "ack alice"])
@@ -167,7 +167,7 @@ def test_the_ack_that_begins_a_call_stays_whatever_its_number(node):
     assert (parse(ack).cseq > 0xFFFF, node.gets(ack)) == (True, 0)
 
 
-def test_a_cancel_waits_for_the_news_of_its_call(node):
+def test_cancel_waits_for_dialog_replication(node):
     alice = node.flow.phones["alice"]
     invite = alice.request("INVITE", "sip:bob@example.com")
     cancel = alice.cancel()
@@ -179,14 +179,14 @@ def test_a_cancel_waits_for_the_news_of_its_call(node):
     assert node.siblings.early == 0
 
 
-def test_a_cancel_of_an_invite_that_is_here_waits_for_nothing(node):
+def test_cancel_of_local_invite_does_not_wait(node):
     store = node.world.worker.dialogs.store
     ((key, _),) = store.table.scan(0, 100)[0]
     assert store.remove(key, store.read(key)[1])
     assert node.gets(node.flow.phones["alice"].cancel()) == 0
 
 
-def test_an_invite_within_a_call_waits_for_the_news_of_that(node):
+def test_reinvite_waits_for_dialog_replication(node):
     node.flow.run(["reply bob 200", "ack alice"])
     alice = node.flow.phones["alice"]
     again = alice.in_dialog("INVITE")
@@ -205,8 +205,8 @@ def test_an_invite_within_a_call_waits_for_the_news_of_that(node):
 
 @pytest.mark.parametrize("policy", ["hides", "hides_by_users", "stands_between"])
 @pytest.mark.parametrize("method", ["ACK", "BYE"])
-def test_what_is_within_a_hidden_call_waits_for_the_news_of_that(tmp_path, policy, method):
-    """Only the record says where the callee is."""
+def test_request_in_topology_hidden_call_waits_for_replication(tmp_path, policy, method):
+    """Only the dialog record says where the callee is."""
     node = Node(tmp_path, f"policy={policy}")
     node.world.worker.features[TopologyHiding].used_by_policy = True
     node.flow.run(["reply bob 200"])
@@ -233,7 +233,7 @@ def test_what_is_within_a_hidden_call_waits_for_the_news_of_that(tmp_path, polic
     assert node.siblings.early == 0
 
 
-def test_a_cancel_of_a_call_that_nobody_knows_stays_here(node):
+def test_cancel_of_unknown_call_is_handled_locally_after_timeout(node):
     node.flow.phones["alice"].request("INVITE", "sip:bob@example.com")
     assert node.siblings.takes(0, PHONE, node.flow.phones["alice"].cancel())
     told = []
@@ -243,8 +243,8 @@ def test_a_cancel_of_a_call_that_nobody_knows_stays_here(node):
     assert told == [0, 2, 0]
 
 
-def test_the_news_of_a_waiting_invite_has_as_long_as_any_to_meet_its_cancel(node):
-    """Its node tells the others after 0.2 s, and news may take 0.3 s."""
+def test_cancel_waits_long_enough_for_announcement_of_pending_invite(node):
+    """The INVITE's node announces it after 0.2 s, and delivery may take 0.3 s."""
     alice = node.flow.phones["alice"]
     invite, cancel = alice.request("INVITE", "sip:bob@example.com"), alice.cancel()
     assert node.siblings.takes(0, PHONE, cancel)
@@ -254,7 +254,7 @@ def test_the_news_of_a_waiting_invite_has_as_long_as_any_to_meet_its_cancel(node
     assert node.told(cancel) == 1
 
 
-def test_a_node_that_follows_no_calls_sees_to_all_of_them(tmp_path):
+def test_node_without_dialog_tracking_handles_all_calls(tmp_path):
     flow = Flow(tmp_path)
     flow.run(["world", "phone alice 192.0.2.1:5060"])
     siblings = siblings_at(flow.world, Mailbox.open(1 << 16))
@@ -262,7 +262,7 @@ def test_a_node_that_follows_no_calls_sees_to_all_of_them(tmp_path):
     assert not siblings.takes(0, PHONE, invite)
 
 
-def test_an_invite_and_its_cancel_go_where_a_policy_waits(node):
+def test_invite_and_cancel_go_to_node_whose_policy_is_waiting(node):
     alice = node.flow.phones["alice"]
     invite = alice.request("INVITE", "sip:bob@example.com")
     node.siblings.hear(b"\1\1" + invite)
@@ -270,12 +270,12 @@ def test_an_invite_and_its_cancel_go_where_a_policy_waits(node):
     assert node.gets(alice.request("INVITE", "sip:bob@example.com")) == 0
 
 
-def test_a_call_that_is_set_up_counts_for_more_than_who_has_asked_for_its_password(node):
+def test_call_owner_takes_precedence_over_nonce_issuer(node):
     password = b'\r\nProxy-Authorization: Digest nonce="%b"\r\n' % made_by(b"0003")
     assert node.gets(node.flow.phones["alice"].cancel().replace(b"\r\n", password, 1)) == 1
 
 
-def test_a_reload_forgets_no_invite_and_knows_the_new_via(node):
+def test_reload_keeps_announced_invites_and_uses_new_via(node):
     alice, before = node.flow.phones["alice"], node.siblings
     before.hear(b"\1\0" + alice.request("INVITE", "sip:bob@example.com"))
     node.world.worker.identity = Identity((Address.parse(b"198.51.100.1", 5070),), (), node=2)
@@ -284,7 +284,7 @@ def test_a_reload_forgets_no_invite_and_knows_the_new_via(node):
     assert node.gets(b"SIP/2.0 200 OK\r\nVia: SIP/2.0/UDP 198.51.100.1:5070;node=3;branch=z9") == 3
 
 
-def test_of_many_invites_elsewhere_the_first_are_forgotten(node, monkeypatch):
+def test_oldest_announced_invites_are_evicted(node, monkeypatch):
     monkeypatch.setattr(siblings, "MOST_ELSEWHERE", 2)
     alice = node.flow.phones["alice"]
     invites = [alice.request("INVITE", "sip:bob@example.com") for _ in range(3)]
@@ -293,7 +293,7 @@ def test_of_many_invites_elsewhere_the_first_are_forgotten(node, monkeypatch):
     assert [node.gets(invite) for invite in invites] == [0, 1, 1]
 
 
-def test_others_hear_of_an_invite_whose_policy_waits(tmp_path):
+def test_invite_is_announced_while_policy_waits(tmp_path):
     flow, told = Flow(tmp_path), []
     flow.run(["world policy=thoughtful", "phone alice 192.0.2.1:5060"])
     flow.world.worker.trying_after = 0.2
@@ -302,8 +302,8 @@ def test_others_hear_of_an_invite_whose_policy_waits(tmp_path):
     assert told == [flow.phones["alice"].sent_before("INVITE")]
 
 
-def test_an_answer_to_several_nodes_is_given_to_all(node):
-    """Bob gets a MESSAGE from two nodes, and answers both by the Via of the first."""
+def test_response_to_several_nodes_is_copied_to_all(node):
+    """Bob gets a MESSAGE from two nodes, and answers both with the Via of the first."""
     node.flow.run(["request alice MESSAGE sip:bob@example.com", "reply bob 200 MESSAGE"])
     assert node.mailbox.take(9) == []
     node.flow.run(["again bob"])
@@ -313,7 +313,7 @@ def test_an_answer_to_several_nodes_is_given_to_all(node):
     assert node.mailbox.take(9) == [], "it is told once"
 
 
-def test_an_answer_that_another_node_got_ends_the_repetitions(node):
+def test_response_copied_from_peer_stops_retransmissions(node):
     node.flow.run(["request alice MESSAGE sip:bob@example.com"])
     bob = node.flow.phones["bob"]
     node.siblings.hear(b"\1\0" + bob.reply(200, "MESSAGE"))
@@ -324,8 +324,8 @@ def test_an_answer_that_another_node_got_ends_the_repetitions(node):
 
 
 @pytest.mark.parametrize("ending", ["reply desk 200", "reply desk 603", "cancel alice"])
-def test_a_phone_that_another_node_hears_stops_ringing(tmp_path, ending):
-    """Both have sent an INVITE on, and each hears one of two phones."""
+def test_branch_on_other_node_is_cancelled_when_call_setup_ends(tmp_path, ending):
+    """Both nodes have forwarded the INVITE, and each gets responses from one of two phones."""
     flows, told = [Flow(tmp_path / name) for name in ("one", "two")], []
     for flow, phone in zip(flows, ("desk", "bob"), strict=True):
         flow.folder.mkdir()
@@ -358,11 +358,11 @@ def test_a_phone_that_another_node_hears_stops_ringing(tmp_path, ending):
         (b"ACK", b'nonce="%b"' % made_by(b"0001"), 0),
     ],
 )
-def test_a_password_goes_to_who_has_asked_for_it(node, start, credentials, to):
+def test_credentials_go_to_node_that_issued_nonce(node, start, credentials, to):
     assert node.gets(start + b" sip:x SIP/2.0\r\nAuthorization: Digest " + credentials) == to
 
 
-def test_only_so_many_wait_for_news(node, monkeypatch):
+def test_requests_waiting_for_replication_are_limited(node, monkeypatch):
     monkeypatch.setattr(siblings, "MOST_EARLY", 2)
     alice, taken = node.flow.phones["alice"], []
     for _ in range(3):
@@ -371,7 +371,7 @@ def test_only_so_many_wait_for_news(node, monkeypatch):
     assert taken == [True, True, False]
 
 
-def test_a_full_mailbox_leaves_it_here(node):
+def test_message_stays_local_if_mailbox_is_full(node):
     cancel = node.flow.phones["alice"].cancel()
     node.siblings.tell(cancel)
     for size in (4_000, 1):
@@ -383,6 +383,6 @@ def test_a_full_mailbox_leaves_it_here(node):
 
 
 @pytest.mark.parametrize("body", [b"", b"\0", b"\0\x10", bytes(18), b"\0\x10" + bytes(16)])
-def test_what_no_phone_has_sent_is_refused(body):
+def test_malformed_forwarded_datagram_is_rejected(body):
     with pytest.raises(BadFrame):
         Stray.decode(body)

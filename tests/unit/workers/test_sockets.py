@@ -1,4 +1,4 @@
-"""Socket groups."""
+"""Tests for UDP socket groups, kernel steering by Call-ID, socket filters and stream sockets."""
 
 from __future__ import annotations
 
@@ -72,7 +72,7 @@ def group() -> Iterator[SocketGroup]:
 
 
 def test_members_share_the_address(group):
-    assert len(group.fds) == 3  # the kernel gives each its part
+    assert len(group.fds) == 3  # the kernel distributes datagrams among them
     for fd in group.fds:
         with socket.socket(fileno=os.dup(fd)) as member:
             assert member.getsockname() == ("127.0.0.1", group.endpoint.port)
@@ -94,7 +94,7 @@ def message_with(call_id: str, name: str = "Call-ID: ", before: int = 0) -> byte
     return f"INVITE sip:a@b SIP/2.0\r\n{via}\r\n{name}{call_id}\r\n{rest}\r\n\r\n".encode()
 
 
-def test_a_group_keeps_what_has_its_address(group):
+def test_narrowing_group_keeps_bound_sockets(group):
     for _ in range(2):
         group.widen(5)
         group.narrow()
@@ -113,7 +113,7 @@ def test_a_group_keeps_what_has_its_address(group):
     with socket.socket(type=socket.SOCK_DGRAM) as other, pytest.raises(SocketError, match="else"):
         adopt_group(group.endpoint, [group.fds[0], other.fileno()])
     stranger = os.dup(group.fds[0])
-    os.set_blocking(stranger, True)  # as a service manager hands it down
+    os.set_blocking(stranger, True)  # as a service manager passes it
     again = open_group(group.endpoint, 1, 65_536, kept := [group.fds[1], stranger])
     assert (again.fds, again.bound, os.get_blocking(stranger)) == (kept, 2, False)
     with pytest.raises(SocketError, match="is something else"):
@@ -122,13 +122,13 @@ def test_a_group_keeps_what_has_its_address(group):
 
 
 def worker_of(generation: int, number: int) -> Slot:
-    """The slot of a worker; its place is unlike its number."""
+    """Return a worker slot whose position differs from its number."""
     spec = ChildSpec("udp worker", int)
     return Slot(spec, 2 * generation + number, 0, generation=generation, number=number)
 
 
-def test_each_worker_reads_its_sockets_and_its_neighbours():
-    """Of a group that was wider once it reads several."""
+def test_each_worker_reads_own_and_neighbour_sockets():
+    """A worker reads several sockets of a group that used to be larger."""
     one, two = (Endpoint(f"127.0.0.{n}", 5060) for n in (1, 2))
     groups = {one: SimpleNamespace(fds=[10, 11, 12, 13]), two: SimpleNamespace(fds=[20, 21])}
     slots = [worker_of(1, 0), worker_of(1, 1)]
@@ -139,7 +139,7 @@ def test_each_worker_reads_its_sockets_and_its_neighbours():
     assert found == [[even, odd, []], [odd, even, []]]
 
 
-def test_workers_know_their_listeners_by_the_numbers_of_those_before():
+def test_listeners_are_mapped_to_predecessor_numbers():
     one, two, three = (Endpoint(f"127.0.0.{n}", 5060) for n in (1, 2, 3))
     older = Generation(1, (one, two), [worker_of(1, 0)], GenerationStep.DRAINING)
     newer = Generation(2, (two, three), [worker_of(2, 0)], GenerationStep.SERVING)
@@ -149,7 +149,7 @@ def test_workers_know_their_listeners_by_the_numbers_of_those_before():
     assert _predecessors(third, [older, newer, third]) == {2: (-1,), 4: (1,)}
 
 
-def test_everybody_is_woken_by_the_bell_or_his_own():
+def test_wake_all_signals_shared_and_worker_eventfds():
     bell, *own = (os.eventfd(0, os.EFD_NONBLOCK) for _ in range(4))
     places = SimpleNamespace(at_work=lambda: [1, 2])
     held: Any = SimpleNamespace(
@@ -161,7 +161,7 @@ def test_everybody_is_woken_by_the_bell_or_his_own():
         os.close(each)
 
 
-def test_the_kernel_knows_who_owns_a_call(group):
+def test_kernel_steers_datagram_to_owner_of_call_id(group):
     steer([group], 3, KeptLog())
     members = [socket.socket(fileno=os.dup(fd)) for fd in group.fds]
     here = "127.0.0.1", group.endpoint.port
@@ -171,7 +171,7 @@ def test_the_kernel_knows_who_owns_a_call(group):
             owner = (call_id_hash(sent) % SHARDS) % 3
             assert members[owner].recv(2_000) == sent, call_id
         for odd in (message_with("a", "i: "), message_with("a" * 96), b"REGISTER x", b"\r\n\r\n"):
-            client.sendto(odd, here)  # somebody gets it
+            client.sendto(odd, here)  # any socket may get it
             assert any(poll_one(each) for each in members), odd
     for each in members:
         each.close()
@@ -181,11 +181,11 @@ LIKE_IT = ('From: "Caller" <sip:a@b>', "Call-Info: <http://a/b>", "Session-ID: a
 
 
 @pytest.mark.parametrize("reach", REACHES)
-def test_what_begins_like_a_call_id_misleads_nobody(group, reach):
+def test_headers_resembling_call_id_do_not_mislead_steering(group, reach):
     bpf.attach_program(group.fds[0], bpf.SO_ATTACH_REUSEPORT_CBPF, steering.program(3, reach))
     members = [socket.socket(fileno=os.dup(fd)) for fd in group.fds]
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as client:
-        for at in range(4 * 8 * 6):  # each at any place of eight, and for several workers
+        for at in range(4 * 8 * 6):  # each header at all eight alignments, and for several workers
             name = f"{LIKE_IT[at % 4]}\r\nCall-ID: "
             client.sendto(
                 sent := message_with(f"{at}@192.0.2.1", name, at // 4 % 8),
@@ -194,7 +194,7 @@ def test_what_begins_like_a_call_id_misleads_nobody(group, reach):
             owner = (call_id_hash(sent) % SHARDS) % 3
             assert members[owner].recv(2_000) == sent, sent
         far = ((0, "Call-ID: "), (393, f"{LIKE_IT[1]}{'a' * (reach.second - 48)}\r\nCall-ID: "))
-        for number, (less, name) in product(range(9), far):  # as far as it looks
+        for number, (less, name) in product(range(9), far):  # at the limit of the search range
             call_id = f"{number}".ljust(reach.call_id - 1, "a")
             sent = message_with(call_id, name, reach.first - 80 - less)
             client.sendto(sent, ("127.0.0.1", group.endpoint.port))
@@ -207,7 +207,7 @@ def test_what_begins_like_a_call_id_misleads_nobody(group, reach):
     ("errors", "told"),
     [((ENOMEM,), []), ((ENOMEM, ENOMEM), [ENOMEM]), ((errno.EPERM,), [errno.EPERM])],
 )
-def test_a_shorter_program_is_tried_where_there_is_no_room(group, errors, told, monkeypatch):
+def test_shorter_bpf_program_is_tried_after_enomem(group, errors, told, monkeypatch):
     def attach_program(fd: int, option: int, code: list[bpf.Instruction]) -> None:
         tried.append(code)
         for number in errors[len(tried) - 1 :]:
@@ -220,8 +220,8 @@ def test_a_shorter_program_is_tried_where_there_is_no_room(group, errors, told, 
     assert [each[2] for each in log.events] == [{"reason": os.strerror(each)} for each in told]
 
 
-def test_a_kernel_with_little_room_steers_as_well():
-    """Debian 12's gives a program no more than 20,480 bytes."""
+def test_steering_works_with_small_optmem_max():
+    """Debian 12 limits a program to 20,480 bytes."""
     script = f"""
 import socket
 from pathlib import Path
@@ -247,7 +247,7 @@ def poll_one(member: socket.socket) -> bool:
 )
 def test_datagrams_are_spread(group, workers, method):
     sent = message_with("a").replace(b"INVITE", method) if method else b"\r\n\r\n"
-    if workers:  # what has no Call-ID, or stands alone, goes its way as before
+    if workers:  # datagrams without a Call-ID or a transaction keep the default distribution
         steer([group], workers, KeptLog())
     for _ in range(60):
         with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as client:
@@ -267,18 +267,18 @@ def test_datagrams_are_spread(group, workers, method):
     assert min(counts) > 0
 
 
-def test_the_buffer_is_what_the_kernel_grants(group):
+def test_receive_buffer_reports_size_granted_by_kernel(group):
     with socket.socket(fileno=os.dup(group.fds[0])) as member:
         granted = member.getsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF)
     assert group.receive_buffer == granted // 2
 
 
-def test_an_address_we_do_not_hold_can_be_bound():
+def test_nonlocal_address_can_be_bound():
     made = open_group(Endpoint("192.0.2.77", free_port()), 1, 65_536, [])
     os.close(made.fds[0])
 
 
-def test_whether_others_reach_the_server():
+def test_is_reachable_requires_listen_addresses_to_be_local():
     here, gone = Endpoint("127.0.0.1", 5060), Endpoint("192.0.2.77", 5060)
     assert is_reachable([here])
     assert is_reachable([Endpoint("0.0.0.0", 5060), gone])
@@ -288,8 +288,8 @@ def test_whether_others_reach_the_server():
 
 
 @pytest.mark.parametrize(("number", "found"), [(errno.EMFILE, True), (errno.EAFNOSUPPORT, False)])
-def test_who_gets_no_socket_to_ask_with_has_an_answer_all_the_same(number, found, monkeypatch):
-    """Without descriptors a server has to stop when told; a kernel may have no IPv6 at all."""
+def test_is_reachable_has_result_when_probe_socket_fails(number, found, monkeypatch):
+    """A server without free descriptors must still stop when told; a kernel may lack IPv6."""
 
     def refuse(*_: object) -> None:
         raise OSError(number, "")
@@ -298,7 +298,7 @@ def test_who_gets_no_socket_to_ask_with_has_an_answer_all_the_same(number, found
     assert is_reachable([Endpoint("::1", 5060)]) == found
 
 
-def test_ipv6_is_ipv6_only():
+def test_ipv6_sockets_are_v6only():
     try:
         port = free_port("::1")
     except OSError:
@@ -312,18 +312,18 @@ def test_ipv6_is_ipv6_only():
         assert member.getsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY) == 1
     with socket_for(Endpoint("2001:db8::7", port), socket.SOCK_DGRAM) as later:
         assert later.getsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY) == 1
-        later.bind(("2001:db8::7", port))  # an address that the machine gets later
+        later.bind(("2001:db8::7", port))  # an address that the host gets later
 
 
-def test_without_rights_it_has_the_buffer_that_the_kernel_grants_to_anybody():
-    """Not less than asked for; the kernel doubles it for what it needs itself."""
+def test_unprivileged_process_gets_normal_receive_buffer():
+    """The buffer is no smaller than requested; the kernel doubles it for its own overhead."""
     with without_rights():
         made = open_group(Endpoint("127.0.0.1", free_port()), 1, 32_768, [])
     with socket.socket(fileno=made.fds[0]) as member:
         assert member.getsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF) == 65_536
 
 
-def test_a_stream_of_ours_comes_from_the_address_where_we_listen():
+def test_outgoing_connection_uses_listener_address():
     with socket.create_server(("127.0.0.1", 0)) as server, socket.socket() as caller:
         StreamListener(1, TCP, Endpoint("127.0.0.7", 5060), server).prepare(caller)
         caller.connect(server.getsockname())
@@ -331,7 +331,7 @@ def test_a_stream_of_ours_comes_from_the_address_where_we_listen():
             assert taken.getpeername()[0] == "127.0.0.7"
 
 
-def test_a_stream_is_known_to_others_by_the_address_of_the_file():
+def test_stream_listener_uses_advertised_address():
     known = Endpoint("203.0.113.5", 5070)
     for advertised, host in ((None, b"127.0.0.1:5060"), (known, b"203.0.113.5:5070")):
         endpoint = Endpoint("127.0.0.1", 5060, advertised)
@@ -349,17 +349,17 @@ def test_a_stream_is_known_to_others_by_the_address_of_the_file():
         (errno.ENODEV, "udp x cannot be listened on: No such device."),
     ],
 )
-def test_an_address_that_cannot_be_had_is_a_sentence(number, why):
+def test_bind_error_gives_readable_message(number, why):
     assert why_refused("udp x", OSError(number, "")) == why
 
 
-def test_a_taken_port_is_a_sentence(group):
+def test_port_in_use_gives_readable_error(group):
     endpoint = group.endpoint
     with pytest.raises(SocketError, match=rf"^udp {endpoint} is taken: another program"):
         open_group(endpoint, 1, 65_536, [])
 
 
-def test_another_option_does_not_join_by_mistake():
+def test_group_does_not_join_foreign_reuseport_socket():
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as other:
         other.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
         other.bind(("127.0.0.1", 0))
@@ -393,7 +393,7 @@ def ours() -> Iterator[socket.socket]:
 
 
 def passed(ours: socket.socket, sent: list[bytes]) -> list[bytes]:
-    """What arrives of what is sent."""
+    """Send the datagrams in `sent` and return those that arrive."""
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as peer:
         for data in sent:
             peer.sendto(data, ours.getsockname())
@@ -405,7 +405,7 @@ def passed(ours: socket.socket, sent: list[bytes]) -> list[bytes]:
             return found
 
 
-def test_the_kernel_draws_as_the_shedder_does(ours):
+def test_filter_drops_same_requests_as_shedder(ours):
     sent = [request(b"REGISTER", number, 256 + number % 200) for number in range(400)]
     attach(ours.fileno(), program(SALT, HALF))
     found = passed(ours, sent)
@@ -418,8 +418,8 @@ def test_the_kernel_draws_as_the_shedder_does(ours):
     assert passed(ours, sent) == sent
 
 
-def test_a_filter_follows_another_where_sockets_have_little_room():
-    """Debian 12 lets a socket have 20,480 bytes of options, more than one and less than two."""
+def test_filter_can_be_replaced_with_small_optmem_max():
+    """Debian 12 allows a socket 20,480 bytes of options: enough for one filter, not for two."""
     script = f"""
 import socket
 from pathlib import Path
@@ -440,7 +440,7 @@ def run_in_a_network_of_its_own(script: str) -> None:
     assert done.returncode == 0, done.stderr
 
 
-def test_all_else_comes_through(ours):
+def test_filter_passes_everything_but_long_registers(ours):
     methods = (b"INVITE", b"OPTIONS", b"BYE", b"ACK", b"CANCEL", b"REGIS", b"REGISTRY", b"register")
     sent = [request(method, 1) for method in methods]
     sent += [b"SIP/2.0 200 OK\r\n".ljust(400), b"", b"\r\n", b"R", b"\0" * 400]
@@ -450,7 +450,7 @@ def test_all_else_comes_through(ours):
 
 
 class Counting:
-    """A socket of a worker, which knows its drops; of the kernel's count the test has no need."""
+    """Fake worker socket whose drop count is set by the test."""
 
     def __init__(self, sock: socket.socket) -> None:
         self.fd = sock.fileno()
@@ -466,24 +466,24 @@ def shedder() -> Shedder:
 
 
 def press(shedder: Shedder) -> None:
-    """So much that refreshes go, most of them without an answer."""
+    """Overload the shedder until it drops most REGISTER refreshes without a response."""
     for number in range(100):
         shedder.verdict(REFRESH, 0)
         shedder.observe(1.0, 1.0, 1.0 + number * 0.05)
     assert shedder.threshold(REFRESH) * shedder.silent > HALF
 
 
-def test_filters_come_with_the_pressure_and_go_with_it(ours, shedder):
+def test_filters_are_attached_under_overload_and_removed_after(ours, shedder):
     sent = [request(b"REGISTER", number) for number in range(50)]
-    attach(ours.fileno(), program(SALT, 65_536))  # left behind by somebody who was killed
+    attach(ours.fileno(), program(SALT, 65_536))  # left behind by a killed worker
     counting, reading = Counting(ours), [[]]
     counters = ProcessTable.create(None, 1, measures.COLUMNS).counters(0)
     log = KeptLog()
     early = SocketFilter(shedder, lambda: reading[-1], counters, log)  # type: ignore[arg-type]
-    reading.append([counting])  # it serves from now on
+    reading.append([counting])  # the worker serves from now on
     early.follow(100.0)
     assert passed(ours, sent) == sent
-    counting.dropped = 7  # of another time
+    counting.dropped = 7  # earlier drops
     press(shedder)
     early.follow(100.05)  # too soon
     assert passed(ours, sent) == sent
@@ -497,17 +497,17 @@ def test_filters_come_with_the_pressure_and_go_with_it(ours, shedder):
     early.calm()
     assert passed(ours, sent) == sent
     assert counters.get(SHED_UNREAD) == 55
-    counting.dropped += 5  # not ours: the buffer was full
+    counting.dropped += 5  # not filter drops: the buffer was full
     early.calm()
     assert counters.get(SHED_UNREAD) == 55
-    counting.fd = os.eventfd(0)  # which takes no filter
+    counting.fd = os.eventfd(0)  # a descriptor that accepts no filter
     early.follow(101.0), os.close(counting.fd)
     assert [(each[1], [*each[2]]) for each in log.events] == [
         ("overload filter refused", ["reason"])
     ]
 
 
-def test_filters_follow_a_pressure_that_eases_and_count_for_all_sockets_that_are_read(ours):
+def test_filters_follow_easing_overload_and_count_drops_of_all_sockets(ours):
     sent, shedder = [request(b"REGISTER", number) for number in range(50)], SimpleNamespace()
     shedder.salt, shedder.threshold, shedder.unread = SALT, lambda kind: 65_536, int
     counters, reading = ProcessTable.create(None, 1, measures.COLUMNS).counters(0), []
@@ -518,12 +518,12 @@ def test_filters_follow_a_pressure_that_eases_and_count_for_all_sockets_that_are
         for each in reading:
             each.dropped += 3
     assert passed(ours, sent) == [data for data in sent if draw(data, SALT) >> 16 >= 32_768]
-    reading.clear()  # others do
+    reading.clear()  # other workers read them now
     early.follow(3.0)
     assert counters.get(SHED_UNREAD) == 6
 
 
-def test_each_socket_gets_the_filter_and_loses_it_when_the_pressure_is_over(ours):
+def test_every_socket_gets_filter_and_loses_it_after_overload(ours):
     sent, found = [request(b"REGISTER", 1)], []
     shedder: Any = SimpleNamespace(salt=SALT, threshold=lambda kind: 65_536, unread=int)
     counters = ProcessTable.create(None, 1, measures.COLUMNS).counters(0)
@@ -536,14 +536,14 @@ def test_each_socket_gets_the_filter_and_loses_it_when_the_pressure_is_over(ours
     assert found == [[], sent]
 
 
-def test_no_descriptor_is_taken_away(ours, shedder):
+def test_socket_filter_does_not_close_descriptors(ours, shedder):
     counters = ProcessTable.create(None, 1, measures.COLUMNS).counters(0)
     early = SocketFilter(shedder, lambda: [Counting(ours)], counters, KeptLog())  # type: ignore
     del early
     assert os.fstat(ours.fileno())
 
 
-def test_a_reload_has_room_made_as_the_file_says_and_gives_back_what_nobody_reads():
+def test_reload_creates_configured_sockets_and_releases_unused_ones():
     endpoint = Endpoint("127.0.0.1", free_port())
     given = {"listen": {"receive_buffer": 65_536}, "workers": {"inbox_bytes": 262_144}}
     files: list[tuple[int, int]] = []
@@ -564,7 +564,7 @@ def test_a_reload_has_room_made_as_the_file_says_and_gives_back_what_nobody_read
     assert (held.groups, group.fds, len(forgotten)) == ({}, [], 1)
 
 
-def test_an_overload_is_said_once_when_it_begins_and_when_it_is_over(log, lines):
+def test_overload_start_and_end_are_logged_once(log, lines):
     counted: list[tuple[int, int]] = []
     shedder: Any = SimpleNamespace(pressure=0.0, delay=0.2496)
     counters: Any = SimpleNamespace(add=lambda column, n: counted.append((column, n)))
@@ -581,8 +581,8 @@ def test_an_overload_is_said_once_when_it_begins_and_when_it_is_over(log, lines)
     assert "overload is over seconds=1" in lines[-1]
 
 
-def test_a_phone_that_has_gone_without_a_word_is_noticed():
-    """Whoever is let in has the options of who listens."""
+def test_connections_use_tcp_keepalive_to_detect_dead_peers():
+    """Accepted connections inherit the listener's options."""
     wanted = {
         socket.TCP_NODELAY: 1,
         socket.TCP_KEEPIDLE: KEEP_IDLE_S,
@@ -597,13 +597,13 @@ def test_a_phone_that_has_gone_without_a_word_is_noticed():
             found = {each: let_in.getsockopt(socket.IPPROTO_TCP, each) for each in wanted}
             assert let_in.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE) == 1
     assert found == wanted
-    with socket.socket() as ours:  # and so has a gateway that we call
+    with socket.socket() as ours:  # outgoing connections get the same options
         StreamListener(1, TCP, Endpoint("127.0.0.1", 5060), listener).prepare(ours)
         assert {each: ours.getsockopt(socket.IPPROTO_TCP, each) for each in wanted} == wanted
         assert ours.getsockname()[1] == 0, "a port serves calls to many"
 
 
-def test_a_stream_port_can_be_had_again_at_once_but_not_twice():
+def test_stream_port_is_reusable_but_cannot_be_bound_twice():
     with open_socket(WS, Endpoint("127.0.0.1", 0)) as listener:
         assert listener.getsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR)
         endpoint = Endpoint(*listener.getsockname())
@@ -611,7 +611,7 @@ def test_a_stream_port_can_be_had_again_at_once_but_not_twice():
             open_socket(WS, endpoint)
 
 
-def test_the_kernel_writes_a_port_with_four_digits():
+def test_kernel_name_pads_port_to_four_hex_digits():
     assert kernel_name(Endpoint("127.0.0.1", 443)) == "0100007F:01BB"
 
 

@@ -1,6 +1,6 @@
-"""How a program begins: anew, as a trial, in the place of another, or with what it is given back.
+"""Tests for startup: fresh start, trial run, upgrade and rollback.
 
-It changes the process that it is, so each test has one of its own.
+Startup changes the running process, so each test runs in its own.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ def before(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Running]:
 
 
 def hand(before: Running, /, **otherwise: Any) -> list[ChildSpec]:
-    """Leave its state to this process; the kinds of children that it has."""
+    """Hand the recorded server's state to this process; return a spec for each child role."""
     state = before.state.model_copy(update={"pid": os.getpid(), **otherwise})
     os.environ[VARIABLE] = str(upgrade_state.write(state))
     for fd in chain(*state.descriptors().values()):
@@ -56,7 +56,7 @@ def hand(before: Running, /, **otherwise: Any) -> list[ChildSpec]:
     return [ChildSpec(role, lambda child: 0) for role in {each.role for each in state.children}]
 
 
-def test_a_trial_refuses_whatever_a_start_would_and_leaves_nothing(before, tmp_path, capfd):
+def test_trial_rejects_what_start_would_and_leaves_no_files(before, tmp_path, capfd):
     file, left = tmp_path / "policy.py", before.folder / ".trial"
     routing = before.config.routing.model_copy(update={"script": file})
     config = before.config.model_copy(update={"routing": routing})
@@ -84,7 +84,7 @@ def test_a_trial_refuses_whatever_a_start_would_and_leaves_nothing(before, tmp_p
 
 
 @pytest.mark.parametrize("reload_asked", [False, True])
-def test_who_takes_over_has_it_all_to_himself_and_hears_his_children(before, reload_asked, capfd):
+def test_upgrade_takes_exclusive_ownership_and_listens_to_children(before, reload_asked, capfd):
     def supervise(children: Any, resources: Any, system: RealSystem) -> Any:
         assert (VARIABLE in os.environ, os.get_inheritable(resources.lock_fd)) == (False, False)
         assert (gc.isenabled(), gc.get_freeze_count() > 0, steps) == (True, True, ["ahead"])
@@ -94,7 +94,7 @@ def test_who_takes_over_has_it_all_to_himself_and_hears_his_children(before, rel
         assert list(found) == [signal.SIGHUP] * reload_asked
         os.write(resources.ready[1], bytes(4))
         signal.alarm(60)
-        system.wait(None, found)  # who is up wakes it
+        system.wait(None, found)  # a child's readiness report wakes it
         return SimpleNamespace(run=lambda: 7)
 
     def take_over() -> None:
@@ -109,7 +109,7 @@ def test_who_takes_over_has_it_all_to_himself_and_hears_his_children(before, rel
     assert "a line of a child\n" in said
 
 
-def test_who_cannot_take_over_gives_back_the_service_manager_too(before, tmp_path):
+def test_failed_upgrade_hands_back_service_manager_socket(before, tmp_path):
     def become(program: str, arguments: list[str], variables: dict[str, str]) -> None:
         back = upgrade_state.read(variables)
         assert (program, variables["NOTIFY_SOCKET"]) == (back.own.command.executable, manager)
@@ -127,7 +127,7 @@ def test_who_cannot_take_over_gives_back_the_service_manager_too(before, tmp_pat
     assert run(take_over) == 0
 
 
-def test_who_is_given_everything_back_goes_by_what_he_had_whatever_the_file_says(before):
+def test_rollback_uses_previous_config_regardless_of_file(before):
     def go_on() -> None:
         edition = base64.b64encode(ConfigRevision(before.config, b"").encoded()).decode()
         hand(before, before=None, own=before.state.before.model_copy(update={"edition": edition}))
@@ -139,7 +139,7 @@ def test_who_is_given_everything_back_goes_by_what_he_had_whatever_the_file_says
 
 
 @pytest.mark.parametrize("by", ["nobody", "the file", "the environment", "being compiled"])
-def test_plain_sources_serve_only_where_that_is_wanted(by, monkeypatch):
+def test_plain_sources_require_opt_in(by, monkeypatch):
     monkeypatch.setattr(start, "is_compiled", lambda: by == "being compiled")
     monkeypatch.setattr(start, "serve", lambda config, specs: 0)
     monkeypatch.setattr(os, "environ", {PURE: "1"} if by == "the environment" else {})
@@ -154,7 +154,7 @@ def test_plain_sources_serve_only_where_that_is_wanted(by, monkeypatch):
 @pytest.mark.parametrize(
     ("file", "what"), [(None, "the system refuses"), ("/a.log", "/a.log cannot be used")]
 )
-def test_what_the_system_refuses_is_a_sentence(config, file, what):
+def test_os_error_at_startup_gives_readable_message(config, file, what):
     def refuse(*_: object) -> None:
         raise OSError(errno.EMFILE, "Too many open files", file)
 
@@ -166,7 +166,7 @@ def test_what_the_system_refuses_is_a_sentence(config, file, what):
     assert run(begin) == 0
 
 
-def test_all_children_that_have_ended_are_told_of_once_and_how(capfd):
+def test_each_exited_child_is_reaped_once_with_its_status(capfd):
     def supervise() -> None:
         system, ended = RealSystem(signals.SupervisorWait()), deque[Exit]()
         files = os.listdir("/proc/self/fd")
@@ -182,7 +182,7 @@ def test_all_children_that_have_ended_are_told_of_once_and_how(capfd):
             os.waitid(os.P_PID, pid, os.WEXITED | os.WNOWAIT)
         system.reap(ended)
         assert set(ended) == {Exit(pids[0], 4), Exit(pids[1], 1), Exit(pids[2], None, 9)}
-        system.kill(pids[0], 0)  # who is gone
+        system.kill(pids[0], 0)  # an exited process
         system.kill(staying, signal.SIGKILL)
         os.waitpid(staying, 0)
         system.reap(ended)

@@ -1,4 +1,4 @@
-"""The storage process over real files: when it writes, and to which of several databases."""
+"""Tests for the storage process on real SQLite files: when it writes, and to which database."""
 
 from __future__ import annotations
 
@@ -94,7 +94,7 @@ BACK, THROUGH = "single-instance-sql-write-back", "single-instance-sql-write-thr
 
 
 class Storage:
-    """The process, phones that come, and what is found in each database."""
+    """Storage process with helpers to register phones, set up calls and inspect two databases."""
 
     def __init__(self, child: Child) -> None:
         self.child, self.now = child, 100.0
@@ -115,18 +115,18 @@ class Storage:
         self.editor.add(f"{user}@example.com".encode(), phone(b"sip:a@h"), now, now * 1_000)
 
     def turn(self, seconds: float = 0.0) -> None:
-        """Time passes."""
+        """Advance time and run the process until it is idle."""
         self.now += seconds
         while self.process.tick(self.now):
             pass
 
     def play(self, seconds: float = 0.0) -> list[set[str]]:
-        """Time passes; who is then in each database."""
+        """Advance time and return the registered usernames in each database."""
         self.turn(seconds)
         return [self.users(database=number) for number in (0, 1)]
 
     def call(self, number: int = 1) -> Tracker:
-        """A call is answered."""
+        """Create an answered call and return its dialog tracker."""
         tracker = tracker_of(self.child, HybridClock())
         tracker.store.set_time(time.time_ns() // 1_000_000)
         call = tracker.create(invite(number), b"s:1")
@@ -134,25 +134,28 @@ class Storage:
         return tracker
 
     def execute(self, statement: str, *values: object, database: int = 0) -> list[Any]:
-        """Somebody else is at work in a database."""
+        """Run `statement` as another database client and return the rows."""
         url = self.child.config.storage.urls[database]
         with closing(sqlite3.connect(url.removeprefix("sqlite:///"))) as plain, plain:
             return plain.execute(statement, values).fetchall()
 
     def put(self, row: Row, database: int = 0) -> None:
-        """Somebody else writes down a call."""
+        """Insert a dialog row as another database client."""
         marks = ", ".join("?" * len(row))
         statement = f"INSERT INTO dialog ({', '.join(row)}) VALUES ({marks})"
         self.execute(statement, *row.values(), database=database)
 
     def refuse(self, text: str, column: str = "username", database: int = 0) -> None:
-        """From now on a database takes no new phone of which this is said."""
+        """Make a database reject new location rows whose `column` equals `text`."""
         judge = f"WHEN NEW.{column} = '{text}' BEGIN SELECT RAISE(ABORT, 'no'); END"
         statement = f"CREATE TRIGGER judge_{column} BEFORE INSERT ON location {judge}"
         self.execute(statement, database=database)
 
     def fail(self, piece: str, code: int) -> list[str]:
-        """The first database answers statements with an error of MySQL while they are listed."""
+        """Make the first database fail statements containing `piece` with a MySQL error.
+
+        Return the list of matched texts; clearing it ends the failures.
+        """
 
         def judge(_: Any, __: Any, statement: str, *___: Any) -> None:
             if any(each in statement for each in pieces):
@@ -165,17 +168,17 @@ class Storage:
     def users(
         self, table: str = "location", column: str = "username", database: int = 0
     ) -> set[Any]:
-        """What stands in a column; nothing where there is no such table."""
+        """Return the values of a column, or an empty set if the table does not exist."""
         if not self.execute("SELECT 1 FROM sqlite_master WHERE name = ?", table, database=database):
             return set()
         return {row[0] for row in self.execute(f"SELECT {column} FROM {table}", database=database)}
 
     def ask(self, kind: Kind, *fields: int | bytes) -> list[Fields]:
-        """What it answers, if the question is one that has an answer."""
+        """Send a query to the storage process and return the result rows, if any."""
         return [row for part in self.parts(kind, *fields) for row in part.rows]
 
     def parts(self, kind: Kind, *fields: int | bytes) -> list[Part]:
-        """The same, with how it went."""
+        """Send a query to the storage process and return the result parts with their status."""
         told = [each if isinstance(each, bytes) else b"%d" % each for each in fields]
         question = encode_question(StorageQuery(kind, 0, 0, [*told]))
         assert self.child.tables.questions.push(0, b"", 0, question)
@@ -196,7 +199,7 @@ def settings() -> dict[str, Any]:
 
 @pytest.fixture(scope="module")
 def empty(tmp_path_factory: pytest.TempPathFactory) -> bytes:
-    """The file of a database with empty tables."""
+    """Return the contents of an SQLite file with empty tables."""
     file = tmp_path_factory.mktemp("empty") / "empty.db"
     create(f"sqlite:///{file}")
     return file.read_bytes()
@@ -228,8 +231,8 @@ def storage(child: Child) -> Iterator[Storage]:
 
 
 @pytest.mark.parametrize("settings", [{"calls": "realtime"}])
-def test_a_phone_hears_of_its_registration_once_it_is_written(storage, monkeypatch):
-    """And waits for no call that is written as well."""
+def test_register_is_confirmed_once_binding_is_written(storage, monkeypatch):
+    """The confirmation does not wait for dialogs that are written as well."""
     storage.play()
     storage.register("alice")
     ring, stores, seen = storage.child.tables.changes, storage.process.stores, []
@@ -251,7 +254,7 @@ def test_a_phone_hears_of_its_registration_once_it_is_written(storage, monkeypat
 
 @pytest.fixture
 def store(storage: Storage, monkeypatch) -> MemoryStore:
-    """Phones are in this key-value store, calls in the second database."""
+    """Store bindings in a fake key-value store, and dialogs in the second database."""
     child, store = storage.child, MemoryStore(Server())
     kinds = {"redis": lambda *_: store}
     monkeypatch.setattr(database_set, "kind_of_store", lambda url: kinds.get(url[:5]))
@@ -262,7 +265,7 @@ def store(storage: Storage, monkeypatch) -> MemoryStore:
 
 
 @pytest.mark.parametrize("settings", [{"calls": "realtime"}])
-def test_calls_beside_a_store_are_looked_through_and_left_with_a_farewell(storage, store):
+def test_dialogs_beside_key_value_store_are_rescanned_and_marked_on_exit(storage, store):
     tables, stores = storage.child.tables, storage.process.stores
     storage.register("a"), storage.call(), storage.turn(1)
     storage.call(2), storage.turn(1)
@@ -276,7 +279,7 @@ def test_calls_beside_a_store_are_looked_through_and_left_with_a_farewell(storag
 
 @pytest.mark.parametrize("settings", [{"calls": "realtime"}])
 @pytest.mark.parametrize("has_phones", [True, False])
-def test_phones_and_calls_wait_for_no_database_of_the_other_kind(storage, store, has_phones):
+def test_bindings_and_dialogs_do_not_wait_for_each_others_database(storage, store, has_phones):
     child = storage.child
     store.is_cut = not has_phones
     if has_phones:
@@ -300,7 +303,7 @@ def test_phones_and_calls_wait_for_no_database_of_the_other_kind(storage, store,
 
 
 @pytest.mark.parametrize("settings", [{"mode": BACK, "interval_seconds": 4}])
-def test_write_back_waits_for_its_time_or_an_order(storage, monkeypatch):
+def test_write_back_waits_for_interval_or_flush_command(storage, monkeypatch):
     storage.play()
     storage.register("alice")
     assert storage.play(3.9)[0] == set()
@@ -326,7 +329,7 @@ def test_write_back_waits_for_its_time_or_an_order(storage, monkeypatch):
         ({"policy": "round-robin"}, set()),
     ],
 )
-def test_who_comes_back_has_all_that_it_missed(storage, settings, second):
+def test_reconnected_database_receives_missed_writes(storage, settings, second):
     def in_use() -> list[bool]:
         return [each["in_use"] for each in storage.status["databases"]]
 
@@ -360,12 +363,12 @@ def test_who_comes_back_has_all_that_it_missed(storage, settings, second):
 
 @pytest.mark.parametrize("settings", [{"calls": "realtime"}])
 @pytest.mark.parametrize("is_second_start", [False, True])
-def test_what_a_database_has_lost_while_it_was_away_is_written_again(storage, is_second_start):
-    """It may have been restored from a copy of yesterday."""
+def test_rows_lost_during_database_outage_are_rewritten(storage, is_second_start):
+    """The database may have been restored from an old backup."""
     storage.ask(Kind.SET_DATABASE, 1, 0, 0)
     storage.register("a"), storage.call()
     assert storage.play(1)[0] == {"a"}
-    if is_second_start:  # which takes what is missing at first for removed
+    if is_second_start:  # after a clean restart, rows missing at first count as removed
         storage.child.tables.slots.release(3)  # the last worker
         storage.process.finish()
         storage.end(), storage.begin()
@@ -379,12 +382,12 @@ def test_what_a_database_has_lost_while_it_was_away_is_written_again(storage, is
     assert storage.play(1)[0] == {"a"}
     assert storage.users("dialog", "callid") == {"call-1"}
     storage.execute("DELETE FROM location")
-    storage.end(), storage.begin()  # without a farewell, for it was killed
+    storage.end(), storage.begin()  # killed, so there is no shutdown marker
     assert storage.play(1)[0] == {"a"}
 
 
 @pytest.mark.parametrize("settings", [{"calls": "realtime"}])
-def test_a_row_of_yesterday_gives_way_to_what_a_phone_has_said_since(storage):
+def test_restored_stale_rows_are_replaced_by_newer_state(storage):
     storage.ask(Kind.SET_DATABASE, 1, 0, 0)
     tracker = storage.call()
     storage.register("a"), storage.play(1)
@@ -402,7 +405,7 @@ def test_a_row_of_yesterday_gives_way_to_what_a_phone_has_said_since(storage):
     assert (storage.users(column="kv_store"), storage.users("dialog", "callid")) == (latest, set())
 
 
-def test_a_database_that_has_everything_is_told_nothing_when_it_is_back(storage):
+def test_up_to_date_database_gets_no_writes_on_return(storage):
     def written() -> int:
         return storage.child.tables.slots.total(ids.STORAGE_ROWS_WRITTEN)
 
@@ -415,7 +418,7 @@ def test_a_database_that_has_everything_is_told_nothing_when_it_is_back(storage)
 
 
 @pytest.mark.parametrize("settings", [{"calls": "realtime", "policy": "parallel"}])
-def test_what_an_operator_says_of_a_database_holds_and_is_shown_at_once(storage):
+def test_database_state_set_by_command_is_applied_and_shown_at_once(storage):
     def shown(*names: str) -> list[list[Any]]:
         return [[each[name] for each in storage.status["databases"]] for name in names]
 
@@ -429,7 +432,8 @@ def test_what_an_operator_says_of_a_database_holds_and_is_shown_at_once(storage)
     storage.register("a"), storage.call(), storage.ask(Kind.FLUSH)
     assert shown("pending", "current") == [[2, 2], [False, False]]
     assert (storage.status["pending"], storage.status["written"]) == (2, False)
-    for number, table in enumerate(("location", "dialog")):  # each has lost something meanwhile
+    # each database has lost some rows meanwhile
+    for number, table in enumerate(("location", "dialog")):
         storage.ask(Kind.SET_DATABASE, number, 1, 1), storage.ask(Kind.SET_DATABASE, number, 0, 0)
         storage.execute(f"DELETE FROM {table}", database=number)
     storage.ask(Kind.SET_DATABASE, 0, 1, 1), storage.ask(Kind.SET_DATABASE, 1, 1, 1)
@@ -437,14 +441,14 @@ def test_what_an_operator_says_of_a_database_holds_and_is_shown_at_once(storage)
 
 
 @pytest.mark.parametrize("settings", [{"calls": "realtime"}])
-def test_nothing_waits_for_a_database_that_has_stood_in_for_another(storage):
+def test_nothing_stays_pending_for_former_failover_database(storage):
     storage.ask(Kind.SET_DATABASE, 0, 0, 0), storage.ask(Kind.SET_DATABASE, 0, 1, 1)
     storage.register("a"), storage.call(), storage.turn(1)
     assert (storage.status["pending"], storage.users("dialog", "callid", 1)) == (0, set())
 
 
 @pytest.mark.parametrize("settings", [{"calls": "realtime"}, {"mode": "sql-only"}])
-def test_databases_that_go_away_while_nobody_asks_are_shown_as_down(storage, records):
+def test_databases_lost_while_idle_are_shown_as_down(storage, records):
     storage.play()
     for database in storage.process.stores.databases:
         event.listen(database.engine, "commit", lose_connection)
@@ -455,7 +459,7 @@ def test_databases_that_go_away_while_nobody_asks_are_shown_as_down(storage, rec
     assert [each["state"] for each in storage.status["databases"]] == ["down", "down"]
 
 
-def test_a_start_without_any_database_has_loaded_nothing_and_says_why(storage):
+def test_start_without_usable_database_reports_not_loaded(storage):
     for url in storage.child.config.storage.urls:
         Path(url.removeprefix("sqlite:///")).write_bytes(b"no database" * 99)
     storage.turn()
@@ -465,12 +469,12 @@ def test_a_start_without_any_database_has_loaded_nothing_and_says_why(storage):
 
 
 @pytest.mark.parametrize("settings", [{"calls": "realtime"}])
-def test_who_misses_changes_compares_everything(storage, lines):
+def test_change_ring_overrun_triggers_full_comparison(storage, lines):
     storage.register("b"), storage.play()
     storage.register("a"), storage.call()
     storage.editor.remove(b"b@example.com", int(time.time()) * 1_000)
     ring = storage.child.tables.changes
-    for _ in range(70_000):  # more than it has room for
+    for _ in range(70_000):  # more than the ring holds
         ring.note(99, b"x")
     assert (storage.play()[0], storage.users("dialog", "callid")) == ({"a"}, {"call-1"})
     storage.register("c"), storage.turn()
@@ -490,12 +494,12 @@ ROWS = (
     [
         (SQL_ROWS, 9, 60.0, Status.ANSWERED),
         (SQL_ROWS + 1, 9, 60.0, Status.TOO_LARGE),
-        (4, SQL_ANSWER_BYTES // 4 - 6, 60.0, Status.TOO_LARGE),  # each has a length before it
+        (4, SQL_ANSWER_BYTES // 4 - 6, 60.0, Status.TOO_LARGE),  # each value has a length prefix
         (1, SQL_ANSWER_BYTES - len("zeroblob(?)") - 2 * 4, 60.0, Status.ANSWERED),
         (1 << 40, 0, 0.05, Status.TOO_LATE),
     ],
 )
-def test_an_answer_to_a_policy_has_its_bounds(storage, most, size, seconds, status):
+def test_policy_query_result_is_limited(storage, most, size, seconds, status):
     urls, queries = storage.child.config.storage.urls, storage.process.queries
     statement = ROWS if size else ROWS.replace("zeroblob(:size)", "count(*)")
     values = {"most": most, **({"size": size} if size else {})}
@@ -506,8 +510,8 @@ def test_an_answer_to_a_policy_has_its_bounds(storage, most, size, seconds, stat
         each.database.close()
 
 
-def test_nothing_is_changed_that_nobody_waits_for_any_more(storage, monkeypatch):
-    monkeypatch.setattr(process, "THREADS", 1)  # one after the other
+def test_expired_policy_change_is_not_executed(storage, monkeypatch):
+    monkeypatch.setattr(process, "THREADS", 1)  # run the jobs in sequence
     storage.play()
     storage.register("a"), storage.play(1)
     bell = storage.process.queries.wake_fd = os.eventfd(0)
@@ -518,7 +522,7 @@ def test_nothing_is_changed_that_nobody_waits_for_any_more(storage, monkeypatch)
     os.close(bell)
 
 
-def test_a_thread_knows_the_password_of_a_database(storage, monkeypatch):
+def test_query_thread_connects_with_database_password(storage, monkeypatch):
     queries, known = storage.process.queries, []
 
     def no_job(databases: list[tuple[Database, Database]]) -> Job:
@@ -532,7 +536,7 @@ def test_a_thread_knows_the_password_of_a_database(storage, monkeypatch):
     assert known == ["secret", "secret"]
 
 
-def test_a_query_waits_for_a_thread_as_long_as_its_policy_waits(storage, monkeypatch):
+def test_queued_query_expires_with_policy_timeout(storage, monkeypatch):
     monkeypatch.setattr(process, "THREADS", 0)
     began = time.monotonic()
     storage.ask(Kind.QUERY, *encode_query("SELECT 1", {}, 3.0))
@@ -541,9 +545,7 @@ def test_a_query_waits_for_a_thread_as_long_as_its_policy_waits(storage, monkeyp
 
 @pytest.mark.parametrize("settings", [{"calls": "realtime"}])
 @pytest.mark.parametrize("is_second_start", [False, True])
-def test_a_table_of_calls_that_was_gone_is_filled_anew(
-    storage, monkeypatch, lines, is_second_start
-):
+def test_recreated_dialog_table_is_refilled(storage, monkeypatch, lines, is_second_start):
     monkeypatch.setattr(dialog_mirror, "RETRY_S", 0.0)
     storage.play()
     storage.call(1), storage.play(1)
@@ -555,7 +557,7 @@ def test_a_table_of_calls_that_was_gone_is_filled_anew(
     storage.ask(Kind.FLUSH)
     assert not storage.status["written"]
     assert sum("dialogs not written" in line for line in lines) == 1
-    if is_second_start:  # which must not take them for ended
+    if is_second_start:  # the restarted process must not treat the calls as ended
         storage.child.tables.slots.release(3)  # the last worker
         storage.process.finish(), storage.end(), storage.begin(), storage.play()
         assert sum("dialogs not written" in line for line in lines) == 2
@@ -565,9 +567,7 @@ def test_a_table_of_calls_that_was_gone_is_filled_anew(
 
 
 @pytest.mark.parametrize("settings", [{"calls": "realtime"}])
-def test_a_table_of_calls_that_does_not_fit_is_left_alone_until_an_operator_says_so(
-    storage, monkeypatch
-):
+def test_unusable_dialog_table_is_skipped_until_restore_command(storage, monkeypatch):
     monkeypatch.setattr(dialog_mirror, "RETRY_S", inf)
     storage.execute("ALTER TABLE dialog RENAME TO gone")
     storage.call(), storage.play(1)
@@ -581,8 +581,8 @@ def test_a_table_of_calls_that_does_not_fit_is_left_alone_until_an_operator_says
 
 
 @pytest.mark.parametrize("settings", [{"calls": "realtime", "auth": True}])
-def test_it_does_not_sleep_while_there_is_more_than_one_turn_takes(storage, monkeypatch):
-    """Of changes, of rows to be read again, of questions, and of users after a crowd of those."""
+def test_process_does_not_sleep_while_work_remains(storage, monkeypatch):
+    """The work is changes, row rescans, queries, and subscriber preloading after a query burst."""
     child, names = storage.child, "abcde"
     for module, name, value in (
         (process, "NOTES", 2),
@@ -618,13 +618,13 @@ def test_it_does_not_sleep_while_there_is_more_than_one_turn_takes(storage, monk
     assert {answers.look(key).state for key in keys} == {FOUND}
 
 
-def test_an_answer_that_found_a_full_inbox_is_given_in_the_next_turn(storage):
+def test_result_rejected_by_full_inbox_is_sent_in_next_iteration(storage):
     storage.process.answerer.deliveries.kept.append((inf, 0, InternalMessage.ANSWER, b"late"))
     storage.turn()
     assert storage.child.tables.inbox(0).pop(9)[0][-1][1:] == b"late"
 
 
-def test_threads_wake_the_loop_which_passes_on_all_their_answers_in_full(storage):
+def test_threads_wake_loop_which_delivers_all_results(storage):
     storage.child.reader_eventfds[READER_STORAGE] = bell = os.eventfd(0)
     storage.end(), storage.begin(), os.close(bell)
     queries, rows = storage.process.queries, [[b"%d" % number] for number in range(201)]
@@ -634,7 +634,7 @@ def test_threads_wake_the_loop_which_passes_on_all_their_answers_in_full(storage
     assert storage.ask(Kind.FLUSH) == rows + rows[:1]
 
 
-def test_what_is_said_of_rows_is_passed_from_and_to_the_clusterer(storage):
+def test_row_replication_messages_pass_to_and_from_clusterer(storage):
     storage.ask(Kind.ROWS, b"theirs")
     assert storage.process.provisioning._heard.get_nowait() == (0, b"theirs")
     told = []
@@ -654,7 +654,7 @@ def test_more_rows_than_one_statement_takes_are_written_and_refreshed(storage):
     assert storage.process.stores.followed[0].refresh_at == 0, "nobody else has written"
 
 
-def test_what_is_done_is_counted(storage):
+def test_storage_statistics_are_counted(storage):
     def counted() -> dict[str, int]:
         totals = zip(ids.NAMES, storage.child.tables.slots.totals(ids.COUNT), strict=True)
         return {name[8:]: n for name, n in totals if name.startswith("storage:") and n}
@@ -678,7 +678,7 @@ def test_what_is_done_is_counted(storage):
 @pytest.mark.parametrize(
     ("settings", "domains"), [({}, {"example.com"}), ({"use_domain": False}, {None})]
 )
-def test_the_next_process_knows_what_the_database_has(storage, monkeypatch, lines, domains):
+def test_restarted_process_loads_bindings_from_database(storage, monkeypatch, lines, domains):
     monkeypatch.setattr(LocationMirror, "page_rows", 1)
     storage.play()
     storage.register("a"), storage.register("b"), storage.play()
@@ -699,7 +699,7 @@ def test_the_next_process_knows_what_the_database_has(storage, monkeypatch, line
 
 
 @pytest.mark.parametrize("settings", [{"use_domain": False, "policy": "parallel"}])
-def test_after_a_reload_rows_leave_out_what_is_the_first_domain_then(storage):
+def test_rows_omit_new_default_domain_after_reload(storage):
     child, now, found = storage.child, int(time.time()), []
     for aor in (b"a@example.com", b"b@b.example"):
         storage.editor.add(aor, phone(b"sip:a@h"), now, now * 1_000)
@@ -721,7 +721,7 @@ def test_after_a_reload_rows_leave_out_what_is_the_first_domain_then(storage):
         ({"calls": "shutdown"}, [0, 0, 0]),
     ],
 )
-def test_calls_are_written_when_the_file_says_and_at_the_end(storage, found):
+def test_dialogs_are_written_according_to_db_mode_and_at_shutdown(storage, found):
     storage.play()
     tracker, rows = [storage.call(number) for number in (1, 2)][1], []
     for seconds in (20, 11, 1e6):
@@ -736,13 +736,14 @@ def test_calls_are_written_when_the_file_says_and_at_the_end(storage, found):
 
 @pytest.fixture
 def query(storage: Storage, monkeypatch) -> Iterator[Callable[[Kind, Fields], Part]]:
-    """What one thread answers to a policy; the answer waits for no other event."""
+    """Yield a function that runs a query on a single thread and returns its result part."""
     monkeypatch.setattr(process, "THREADS", 1)
     bell = storage.process.queries.wake_fd = os.eventfd(0)
 
     def ask(kind: Kind, fields: Fields) -> Part:
         if kind != Kind.SUBSCRIBER:
-            fields[0] = b"600000"  # milliseconds: more than a policy may give, and than it takes
+            # timeout in milliseconds: longer than a policy may set, and than the query takes
+            fields[0] = b"600000"
         storage.process.handle([encode_question(StorageQuery(kind, 1, 17, fields))])
         assert kind == Kind.SUBSCRIBER or os.eventfd_read(bell) == 1
         storage.turn()
@@ -754,9 +755,7 @@ def query(storage: Storage, monkeypatch) -> Iterator[Callable[[Kind, Fields], Pa
     os.close(bell)
 
 
-def test_a_policy_reads_what_it_has_changed_and_changes_nothing_by_reading(
-    storage, query, monkeypatch
-):
+def test_policy_reads_its_changes_and_queries_cannot_write(storage, query, monkeypatch):
     bounds = []
     monkeypatch.setattr(Database, "bound", lambda _, __, *told: bounds.append(told))
     storage.execute("CREATE TABLE t (a, b, c, d)")
@@ -772,8 +771,8 @@ def test_a_policy_reads_what_it_has_changed_and_changes_nothing_by_reading(
 
 
 @pytest.mark.parametrize("settings", [{"mode": "single-instance-no-db", "auth": True}])
-def test_the_first_who_asks_a_database_that_is_back_gets_an_answer(storage, query, monkeypatch):
-    """It may be hours later, and a call depends on it."""
+def test_first_query_after_database_recovery_succeeds(storage, query, monkeypatch):
+    """The query may come hours later, and a call depends on it."""
     monkeypatch.setattr("workers.storage.circuit_breaker.FIRST_DELAY_S", 0.0)
     monkeypatch.setattr(process, "RETRY_S", 0.01)
     storage.ask(Kind.SET_DATABASE, 1, 0, 0)
@@ -797,7 +796,7 @@ def test_the_first_who_asks_a_database_that_is_back_gets_an_answer(storage, quer
 
 
 @pytest.mark.parametrize("settings", [{"mode": "sql-only"}])
-def test_users_of_one_name_are_found_apart_in_the_database(storage):
+def test_same_username_in_different_domains_is_kept_apart(storage):
     here = Address.parse(b"127.0.0.1", 5070).sockaddr
     users = [("alice", "example.com"), ("alice", "b.example"), ("a" * 65, "b.example")]
     for port, (user, domain) in enumerate(users, 5071):
@@ -828,7 +827,7 @@ def test_users_of_one_name_are_found_apart_in_the_database(storage):
 
 
 @pytest.mark.parametrize("settings", [{"mode": "sql-only", "use_domain": False, "auth": True}])
-def test_rows_alone_leave_out_the_first_domain_and_know_all_after_a_reload(tokyo, storage):
+def test_sql_only_omits_default_domain_and_learns_new_domains(tokyo, storage):
     child, here = storage.child, Address.parse(b"127.0.0.1", 5070).sockaddr
     began = time.strftime("%F %T")
     request = register("first", 5071, domain="example.com")
@@ -846,22 +845,23 @@ def test_rows_alone_leave_out_the_first_domain_and_know_all_after_a_reload(tokyo
 
 @pytest.mark.parametrize("settings", [{"calls": "realtime"}])
 @pytest.mark.parametrize("is_another", [False, True])
-def test_what_others_have_ended_while_this_server_was_stopped_has_ended(storage, is_another):
-    """Another database, such as yesterday's, lacks our farewell, and is told everything anew."""
+def test_rows_deleted_by_others_during_downtime_count_as_ended(storage, is_another):
+    """A different database, such as an old backup, lacks the shutdown marker and is refilled."""
     tables = storage.child.tables
     storage.play()
     storage.call(), storage.register("alice")
     assert storage.play(1)[0] == {"alice"}
     tables.slots.release(3)  # the last worker
     storage.process.finish(), storage.end()
-    storage.execute("UPDATE location SET contact_id = 99")  # OpenSIPS has a way of its own
+    # OpenSIPS computes contact IDs differently
+    storage.execute("UPDATE location SET contact_id = 99")
     storage.begin(), storage.play()
     assert (tables.location.count, tables.dialogs.count) == (1, 1), "nobody has ended them"
-    storage.process.finish()  # each farewell is good for one start
+    storage.process.finish()  # each shutdown marker is valid for one start
     for table in ("dialog", "location", *(["sipherd_removed"] if is_another else [])):
         assert len(storage.execute(f"DELETE FROM {table} RETURNING 1")) == 1
     storage.end(), storage.begin()
-    now = int(time.time())  # the next phone comes before the database has been read
+    now = int(time.time())  # the next phone registers before the database has been read
     storage.editor.add(b"bob@example.com", phone(b"sip:b@h"), now, (now + 2) * 1_000)
     left = {"alice"} if is_another else set()
     assert storage.play()[0] == {*left, "bob"}
@@ -869,9 +869,9 @@ def test_what_others_have_ended_while_this_server_was_stopped_has_ended(storage,
     assert (tables.location.count, tables.dialogs.count) == (len(left) + 1, len(left))
 
 
-def test_a_farewell_is_of_one_node_for_one_start_and_of_all_its_databases(storage):
+def test_shutdown_marker_is_per_node_single_use_and_in_all_databases(storage):
     table, (one, two) = storage.child.tables.location, storage.process.stores.databases
-    storage.execute("DROP TABLE sipherd_removed")  # it is made where it lacks
+    storage.execute("DROP TABLE sipherd_removed")  # it is created if missing
     say_farewell([one], 9, [])
     now = int(time.time())
     say_farewell([one], 7, [table])
@@ -887,7 +887,7 @@ def test_a_farewell_is_of_one_node_for_one_start_and_of_all_its_databases(storag
     assert farewell_of(table) == (0, 0)
 
 
-def test_a_reload_that_adds_a_table_of_gateways_holds_when_that_is_read(storage):
+def test_reload_that_adds_gateway_table_commits_once_table_is_read(storage):
     child, reloaded = storage.child, copy(storage.child)
     added = {"routes": GatewaySetSettings(table="dispatcher")}
     reloaded.config = child.config.model_copy(update={"gateways": added})
@@ -901,7 +901,7 @@ def test_a_reload_that_adds_a_table_of_gateways_holds_when_that_is_read(storage)
 
 
 @pytest.mark.parametrize("settings", [{"mode": "sql-only"}])
-def test_a_reload_holds_for_phones_that_are_in_the_database_alone(storage):
+def test_reload_applies_to_registrar_in_sql_only_mode(storage):
     child, here, granted = storage.child, Address.parse(b"127.0.0.1", 5070).sockaddr, []
     for user, longest in (("alice", 7_200), ("bob", 90)):
         settings = {"min_expires": 60, "default_expires": 90, "max_expires": longest}
@@ -915,7 +915,7 @@ def test_a_reload_holds_for_phones_that_are_in_the_database_alone(storage):
 
 
 @pytest.mark.parametrize("settings", [{"mode": "sql-only", "use_domain": False}])
-def test_what_opensips_has_left_in_a_row_goes_with_that_row(storage):
+def test_opensips_columns_are_deleted_with_their_row(storage):
     here = Address.parse(b"127.0.0.1", 5070).sockaddr
 
     def ask(*said: int) -> None:
@@ -931,7 +931,7 @@ def test_what_opensips_has_left_in_a_row_goes_with_that_row(storage):
     ("settings", "rows"),
     [({"mode": "sql-only"}, 1), ({"mode": "sql-only", "match_call_id": True}, 2)],
 )
-def test_what_runs_out_in_the_database_alone_is_deleted_there(storage, rows):
+def test_expired_rows_are_deleted_in_sql_only_mode(storage, rows):
     here = Address.parse(b"127.0.0.1", 5070).sockaddr
     request = register("alice", 5071, domain="example.com")
     for call_id in (b"call-alice", b"another"):
@@ -961,7 +961,7 @@ def test_what_runs_out_in_the_database_alone_is_deleted_there(storage, rows):
 
 
 @pytest.mark.parametrize("settings", [{"calls": "realtime"}])
-def test_a_call_that_opensips_has_set_up_is_ours_from_then_on(storage):
+def test_dialog_created_by_opensips_is_adopted(storage):
     child, now = storage.child, int(time.time())
     storage.put(opensips_row(1, 5060))
     storage.play()
@@ -973,8 +973,8 @@ def test_a_call_that_opensips_has_set_up_is_ours_from_then_on(storage):
 
 
 @pytest.mark.parametrize("settings", [{"calls": "realtime"}])
-def test_what_opensips_has_changed_in_a_call_of_ours_counts_and_the_rest_stays(storage, lines):
-    """It empties `vars` at times."""
+def test_opensips_changes_to_local_dialog_are_merged(storage, lines):
+    """OpenSIPS sometimes empties `vars`."""
     storage.call(), storage.play(1)
     table = storage.child.tables.dialogs
     (before,) = (decode_call(*each) for each in table.scan(0, 99)[0])
@@ -989,7 +989,7 @@ def test_what_opensips_has_changed_in_a_call_of_ours_counts_and_the_rest_stays(s
 
 
 @pytest.mark.parametrize("settings", [{"calls": "realtime"}])
-def test_a_call_that_ends_while_its_row_is_loaded_has_ended(storage, monkeypatch):
+def test_dialog_that_ends_while_row_is_loaded_stays_ended(storage, monkeypatch):
     tracker, table, encode = storage.call(), storage.child.tables.dialogs, dialog_mirror.encode
     storage.play(1)
     (call,) = (decode_call(*each) for each in table.scan(0, 99)[0])
@@ -1007,7 +1007,7 @@ def test_a_call_that_ends_while_its_row_is_loaded_has_ended(storage, monkeypatch
     assert (dialog_mirror.encode, storage.users("dialog", "callid")) == (encode, set())
 
 
-CALLS = [  # whose each is, when it began, and when its row was written
+CALLS = [  # name, owning node, start time, time at which the row was written
     ("ours", 7, -60, -50),
     ("ended", 7, 60, 60),
     ("theirs", 9, 60, 60),
@@ -1017,8 +1017,8 @@ CALLS = [  # whose each is, when it began, and when its row was written
 
 @pytest.mark.parametrize("settings", [{"calls": "realtime"}])
 @pytest.mark.parametrize("is_shared", [False, True])
-def test_which_calls_come_back(storage, monkeypatch, is_shared):
-    """Those of nodes with the same calls that its own table cannot know to have ended."""
+def test_which_dialogs_are_restored_from_rows(storage, monkeypatch, is_shared):
+    """Only dialogs that the local table cannot know to have ended are restored."""
     monkeypatch.setattr(Config, "replicates", lambda *_: is_shared)
     storage.end(), storage.begin()
     child, now, up = storage.child, int(time.time()), DialogState.CONFIRMED_NA
@@ -1043,13 +1043,13 @@ def test_which_calls_come_back(storage, monkeypatch, is_shared):
     assert 99 not in storage.users("dialog", "dlg_id")
 
 
-def test_each_node_writes_the_records_of_its_calls_once(child, log, lines, tmp_path, tokyo):
-    """Into tables that they have in common, by their clock, however often either is started."""
+def test_each_node_writes_its_cdrs_to_database_once(child, log, lines, tmp_path, tokyo):
+    """The nodes share the tables, use local time, and may be restarted any number of times."""
     seconds = {"first": 60.001, "second": 60.0, "third": 60.999, "fourth": 0.0}
     url = f"sqlite:///{tmp_path}/records.db"
     create(url)
     database = Database(url, log)
-    database.transaction(schema.accounted.drop)  # `sipherd db create` was another version's
+    database.transaction(schema.accounted.drop)  # as if another version had run `sipherd db create`
     detail = {"start": 99.9, "answer": 100.6, "end": 160.601, "code": 200, "phrase": "Done"}
     detail |= {
         "phrase": "Done",
@@ -1077,14 +1077,14 @@ def test_each_node_writes_the_records_of_its_calls_once(child, log, lines, tmp_p
         for call, billed in zip(seconds, (61, 60, 61, 0), strict=True)
     ]
     database.transaction(lambda connection: connection.execute(text("DROP TABLE acc")))
-    follow(9, "fifth")  # which is tried again half a minute later
+    follow(9, "fifth")  # retried half a minute later
     assert sum(f"call detail records wait database={url} reason=" in each for each in lines) == 1
     database.close()
 
 
 @pytest.fixture
 def records(storage: Storage, tmp_path: Path) -> Path:
-    """The file of call detail records that the databases follow."""
+    """Return the CDR file whose lines are copied into the databases."""
     file = tmp_path / "calls.jsonl"
     for setting in (("cdr_file", file), ("cdr_tables", True)):
         storage.child.config = with_one(storage.child.config, "dialog", *setting)
@@ -1093,14 +1093,14 @@ def records(storage: Storage, tmp_path: Path) -> Path:
 
 
 def end_call(file: Path, number: int, **more: object) -> None:
-    """A line for a call that was answered; one with a higher number has ended later."""
+    """Append the CDR of an answered call; a higher `number` means a later end."""
     detail = {"did": str(number), "call_id": str(number), "caller_tag": "a", "callee_tag": "b"}
     detail |= {"start": 1, "answer": 2, "end": 3 + number / 8, "duration": 1, "code": 200}
     with file.open("ab") as opened:
         opened.write(orjson.dumps(detail | {"variables": {}} | more) + b"\n")
 
 
-def test_a_column_for_a_variable_that_only_some_calls_have(storage, records):
+def test_cdr_column_keeps_default_when_call_lacks_variable(storage, records):
     calls = [{}, {"account": "17"}, {"rate": "2"}, {}, {"account": "18", "rate": "3"}]
     for number, variables in enumerate(calls):
         end_call(records, number, variables=variables)
@@ -1111,14 +1111,14 @@ def test_a_column_for_a_variable_that_only_some_calls_have(storage, records):
     assert found == [(each.get("account", "none"), each.get("rate", "none")) for each in calls]
 
 
-def test_whole_lines_are_written_in_parts_and_no_database_is_asked_without_news(
+def test_complete_cdrs_are_written_in_batches_and_idle_costs_no_query(
     storage, records, monkeypatch, lines
 ):
     monkeypatch.setattr(call_records, "LINES", 2)
     for number in range(4):
         end_call(records, number)
     whole = records.read_bytes()
-    records.write_bytes(whole[:-9])  # the last one is just being written
+    records.write_bytes(whole[:-9])  # the last line is still being written
     assert storage.process.call_records.tick(storage.now)
     assert storage.users("acc", "callid") == {*"01"}
     storage.turn(), records.write_bytes(whole), storage.turn(1)
@@ -1127,7 +1127,7 @@ def test_whole_lines_are_written_in_parts_and_no_database_is_asked_without_news(
     assert not any("records wait" in line for line in lines)
 
 
-def test_calls_are_looked_for_once_a_second_and_only_where_that_is_wanted(storage, records):
+def test_cdr_file_is_polled_once_a_second_and_only_if_enabled(storage, records):
     def written() -> list[set[str]]:
         return [storage.users("acc", "callid", number) for number in (0, 1)]
 
@@ -1143,7 +1143,7 @@ def test_calls_are_looked_for_once_a_second_and_only_where_that_is_wanted(storag
     assert written()[0] == set()
 
 
-def test_no_call_waits_for_lines_of_others_or_another_database(storage, records, monkeypatch):
+def test_cdrs_are_not_delayed_by_foreign_lines_or_failing_database(storage, records, monkeypatch):
     monkeypatch.setattr(call_records, "LINES", 2)
     end_call(records, 1), storage.turn()
     with records.open("a") as opened:
@@ -1155,7 +1155,7 @@ def test_no_call_waits_for_lines_of_others_or_another_database(storage, records,
     assert storage.users("acc", "callid", 1) == {"1", "2"}
 
 
-def test_a_call_has_the_columns_that_were_added_whatever_its_variables_are_called(storage, records):
+def test_added_cdr_columns_get_fields_despite_same_named_variables(storage, records):
     for column in ("hung_up", "code"):
         storage.execute(f"ALTER TABLE acc ADD COLUMN {column} CHAR(4)")
     end_call(records, 1, hung_up="caller", start=1.9, duration=1.001, variables={"code": "x"})
@@ -1165,7 +1165,7 @@ def test_a_call_has_the_columns_that_were_added_whatever_its_variables_are_calle
     assert found == [("call", "200", 1_001, began)]
 
 
-def test_a_column_for_what_is_more_than_one_value_gets_json(storage, records):
+def test_structured_cdr_field_is_stored_as_json(storage, records):
     for column in ("profiles", "media"):
         storage.execute(f"ALTER TABLE acc ADD COLUMN {column} TEXT")
     end_call(records, 1, profiles=[["caller", "alice"]], media={"lost": 2}), storage.turn()
@@ -1173,8 +1173,8 @@ def test_a_column_for_what_is_more_than_one_value_gets_json(storage, records):
     assert found == [('[["caller","alice"]]', '{"lost":2}')]
 
 
-def test_letters_that_a_table_of_calls_refuses_hold_up_no_call(storage, records):
-    """Whoever is called chooses the phrase, and OpenSIPS' tables are often in latin1."""
+def test_characters_rejected_by_acc_table_do_not_block_cdrs(storage, records):
+    """The callee chooses the reason phrase, and OpenSIPS tables are often in latin1."""
     judge = "WHEN instr(CAST(NEW.sip_reason AS BLOB), x'00') OR NEW.sip_reason GLOB '*[^ -~]*'"
     judge += " BEGIN SELECT RAISE(ABORT, 'no'); END"
     storage.execute(f"CREATE TRIGGER judge BEFORE INSERT ON acc {judge}")
@@ -1186,21 +1186,21 @@ def test_letters_that_a_table_of_calls_refuses_hold_up_no_call(storage, records)
     assert found == [[(r"\U0001f344" * 9)[:32], r"a\x00b\x00", "OK"], phrases]
 
 
-def test_an_old_file_of_calls_is_not_read_again_whatever_becomes_of_later_ones(storage, records):
+def test_old_cdr_file_is_never_read_twice(storage, records):
     old, reached, missed = (records.with_suffix(f".jsonl.{n}") for n in (3, 2, 1))
     end_call(old, 1), end_call(records, 2), storage.turn(1)
     records.rename(reached).write_bytes(b"\x1f\x8b")  # compressed
     end_call(missed, 3), end_call(records, 4)
     storage.end(), storage.begin(), storage.turn(1)
     records.rename(reached)
-    os.utime(old, (time.time() + 9, time.time() + 9))  # as a copy that is made now
+    os.utime(old, (time.time() + 9, time.time() + 9))  # as in a fresh copy
     end_call(records, 0), storage.turn(1)  # the clock was set back
-    storage.execute("DELETE FROM sipherd_accounted WHERE id != 7")  # as earlier versions have it
+    storage.execute("DELETE FROM sipherd_accounted WHERE id != 7")  # as left by earlier versions
     end_call(records, 5), storage.turn(1)
     assert storage.execute("SELECT callid FROM acc ORDER BY id") == [(each,) for each in "123405"]
 
 
-def test_each_database_follows_the_records_of_calls_at_its_own_pace(storage, records, monkeypatch):
+def test_each_database_tracks_its_own_cdr_position(storage, records, monkeypatch):
     monkeypatch.setattr(call_records, "LINES", 2)
     detail = {"start": 86_400, "answer": None, "end": 86_407, "duration": 0, "code": 486}
     detail |= {"caller_tag": "a", "callee_tag": "b", "variables": {"duration": "no call's"}}
@@ -1232,7 +1232,7 @@ def test_each_database_follows_the_records_of_calls_at_its_own_pace(storage, rec
 @pytest.mark.parametrize(
     ("settings", "refused"), [({"policy": "failover"}, [1, 0]), ({"policy": "parallel"}, [0, 0])]
 )
-def test_a_phone_hears_once_that_no_database_has_taken_it(storage, refused):
+def test_binding_rejected_by_all_databases_is_reported_once(storage, refused):
     storage.play()
     storage.refuse("alice"), storage.refuse("bob", database=1)
     storage.register("alice"), storage.register("bob")
@@ -1244,8 +1244,8 @@ def test_a_phone_hears_once_that_no_database_has_taken_it(storage, refused):
     assert not any(each.refused for each in stores.followed), "or they would gather for ever"
 
 
-def test_it_looks_around_by_itself_even_if_nobody_wakes_it(storage):
-    """A database that comes back, and an answer that found a full inbox, wake nobody."""
+def test_process_polls_even_without_wakeups(storage):
+    """Neither a recovered database nor a result waiting for inbox space causes a wakeup."""
     process = storage.process
     storage.play()
     idle_s = process.poll_timeout()
@@ -1258,7 +1258,7 @@ def test_it_looks_around_by_itself_even_if_nobody_wakes_it(storage):
 
 
 @pytest.mark.parametrize("settings", [{"mode": "sql-only", "auth": True}])
-def test_a_phone_hears_what_the_database_makes_of_its_registration(storage, lines):
+def test_register_response_reflects_database_result(storage, lines):
     here = Address.parse(b"127.0.0.1", 5070).sockaddr
 
     def answer(user: str, *said: int, agent: str = "x") -> tuple[int, list[bytes | None]]:
@@ -1273,11 +1273,11 @@ def test_a_phone_hears_what_the_database_makes_of_its_registration(storage, line
     assert storage.users() == {"bob"}
     storage.refuse("carol")
     assert answer("carol") == (Status.ANSWERED, [b"500"])
-    storage.refuse("Büro", "user_agent")  # it has only plain letters
+    storage.refuse("Büro", "user_agent")  # as if the database supported only ASCII
     assert answer("dave", agent="Büro") == (Status.ANSWERED, [b"200"])
     assert storage.child.tables.slots.total(ids.STORAGE_ROWS_REFUSED) == 1
     storage.execute("ALTER TABLE location RENAME TO gone")
-    storage.play(11)  # nor can what has run out be deleted
+    storage.play(11)  # expired rows cannot be deleted either
     assert answer("bob", 2) == (Status.FAILED, [])
     assert storage.parts(Kind.LOOKUP, b"bob@new.example")[0].status == Status.FAILED
     for number in (0, 1):
@@ -1292,7 +1292,7 @@ def test_a_phone_hears_what_the_database_makes_of_its_registration(storage, line
     )
 
 
-def test_an_operator_has_all_phones_compared(storage):
+def test_sync_command_compares_all_bindings(storage):
     storage.play()
     storage.register("a"), storage.register("b"), storage.play(1)
     table = storage.child.tables.location
@@ -1305,7 +1305,7 @@ def test_an_operator_has_all_phones_compared(storage):
 
 
 @pytest.mark.parametrize("settings", [{"calls": "realtime"}])
-def test_an_operator_has_calls_loaded_or_all_rows_replaced(storage):
+def test_commands_load_dialogs_or_replace_all_rows(storage):
     child = storage.child
     storage.play()
     storage.put(opensips_row(1, 5060))
@@ -1324,7 +1324,7 @@ def test_an_operator_has_calls_loaded_or_all_rows_replaced(storage):
 
 
 @pytest.mark.parametrize("settings", [{"calls": "delayed"}])
-def test_a_call_that_has_ended_is_not_loaded_again_because_its_row_is_still_there(storage):
+def test_ended_dialog_is_not_reloaded_from_its_stale_row(storage):
     storage.put(opensips_row(1, 5060)), storage.play()
     table = storage.child.tables.dialogs
     ((key, _),) = table.scan(0, 9)[0]
@@ -1333,7 +1333,7 @@ def test_a_call_that_has_ended_is_not_loaded_again_because_its_row_is_still_ther
     assert (table.count, storage.users("dialog", "callid")) == (0, set())
 
 
-def test_a_policy_changes_rows_in_the_first_database_that_may_be_used(storage, monkeypatch, lines):
+def test_policy_change_goes_to_first_usable_database(storage, monkeypatch, lines):
     storage.play()
     storage.register("a"), storage.register("b"), storage.play(1)
     urls, queries = storage.child.config.storage.urls, storage.process.queries
@@ -1351,7 +1351,7 @@ def test_a_policy_changes_rows_in_the_first_database_that_may_be_used(storage, m
     writers[0].database.close()
     assert change("CREATE TABLE t (a)") == (Status.ANSWERED, [[b"count"], [b"0"]])
     assert change("DELETE FROM location") == (Status.ANSWERED, [[b"count"], [b"2"]])
-    storage.ask(Kind.SET_DATABASE, 0, 0, 0)  # the other one has been told of all phones
+    storage.ask(Kind.SET_DATABASE, 0, 0, 0)  # the other database now receives all bindings
     assert change("DELETE FROM location WHERE username = 'a'")[1] == [[b"count"], [b"1"]]
     readers = [ReadOnlyDatabase(url, storage.child.log) for url in urls]
     job = Job(StorageQuery(Kind.QUERY, 0, 0, []), "SELECT username FROM location", {}, 0.0)
@@ -1385,7 +1385,7 @@ def test_a_policy_changes_rows_in_the_first_database_that_may_be_used(storage, m
         each.database.close()
 
 
-def test_a_note_of_a_whole_stripe_is_about_all_that_is_or_was_there(storage):
+def test_stripe_notification_covers_current_and_deleted_records(storage):
     storage.play()
     storage.register("a"), storage.play(1)
     table, ring = storage.child.tables.location, storage.child.tables.changes
@@ -1395,7 +1395,7 @@ def test_a_note_of_a_whole_stripe_is_about_all_that_is_or_was_there(storage):
     )
     storage.register(first)
     table.commit(b"a@example.com", table.snapshot(b"a@example.com")[1], None, 0, 0)
-    storage.process.reader.resume()  # what was noted of each is lost
+    storage.process.reader.resume()  # the per-key notifications are lost
     for stripe in range(table.stripe_mask + 1):
         ring.note_stripe(LOCATION, stripe)
     assert storage.play(1)[0] == {first}
@@ -1404,8 +1404,8 @@ def test_a_note_of_a_whole_stripe_is_about_all_that_is_or_was_there(storage):
 @pytest.mark.parametrize(
     ("settings", "has_all"), [({"policy": "parallel"}, True), ({"policy": "failover"}, False)]
 )
-def test_who_is_written_to_one_database_waits_for_no_other(storage, has_all):
-    """What that one missed it is told when it is back."""
+def test_write_to_one_database_does_not_wait_for_failed_one(storage, has_all):
+    """The failed database gets the missed writes when it returns."""
     storage.play()
     storage.execute("ALTER TABLE location RENAME TO gone", database=has_all)
     storage.register("a")
@@ -1418,7 +1418,7 @@ def test_who_is_written_to_one_database_waits_for_no_other(storage, has_all):
 
 @pytest.mark.parametrize("settings", [{"policy": "parallel", "calls": "realtime"}])
 @pytest.mark.parametrize("table", [LOCATION, DIALOGS])
-def test_what_all_databases_fail_at_is_not_written(storage, table):
+def test_flush_fails_when_all_databases_fail(storage, table):
     storage.play()
     stores = storage.process.stores
     for database in stores.databases:
@@ -1428,10 +1428,8 @@ def test_what_all_databases_fail_at_is_not_written(storage, table):
 
 
 @pytest.mark.parametrize("settings", [{"calls": "realtime"}])
-def test_removals_are_remembered_until_all_databases_know_or_the_contacts_have_run_out(
-    storage, monkeypatch
-):
-    """Of calls one database is enough."""
+def test_tombstones_stay_until_all_databases_have_them_or_expiry(storage, monkeypatch):
+    """For dialogs, one database is enough."""
     storage.play()
     stores, now, found = storage.process.stores, int(time.time()), []
     longest = storage.child.config.longest_registration
@@ -1452,7 +1450,7 @@ def test_removals_are_remembered_until_all_databases_know_or_the_contacts_have_r
     assert stores.settled(now + longest)[str(DIALOGS)] == version_at(now)
 
 
-def test_an_operator_sees_how_each_database_is(storage):
+def test_status_shows_state_of_each_database(storage):
     storage.play()
     urls = storage.child.config.storage.urls
     storage.execute("ALTER TABLE location RENAME TO gone")
@@ -1479,7 +1477,7 @@ def test_an_operator_sees_how_each_database_is(storage):
 
 
 @pytest.mark.parametrize(("settings", "told_by"), [({}, 0), ({"policy": "parallel"}, 1)])
-def test_whom_another_node_has_removed_is_gone_a_second_later(storage, told_by):
+def test_removal_by_another_node_is_applied_within_a_second(storage, told_by):
     storage.play()
     storage.register("a"), storage.play(1)
     mirror, now = storage.process.stores.followed[told_by], int(time.time())
@@ -1500,10 +1498,10 @@ def test_whom_another_node_has_removed_is_gone_a_second_later(storage, told_by):
         ({"policy": "parallel"}, "stop_fd", False, [set(), set()]),
     ],
 )
-def test_it_follows_workers_to_their_end_and_notes_where_all_is(
+def test_shutdown_waits_for_workers_and_writes_shutdown_marker(
     storage, monkeypatch, end, leaves, noted
 ):
-    """What such a database lacks later on was removed: nobody knows it of a worker that stays."""
+    """The marker means that rows missing later were removed; it is omitted if a worker remains."""
     child, watched, slept = storage.child, [], []
     child.stop_fd, child.parent_fd = range(90, 92)
 
@@ -1512,13 +1510,13 @@ def test_it_follows_workers_to_their_end_and_notes_where_all_is(
         assert {child.stop_fd, child.parent_fd, storage.process.wake_fd} == {*watched}
         return [(getattr(child, end), select.POLLIN)] if milliseconds else []
 
-    def last_step(*_: object) -> None:  # of the worker that is waited for
+    def last_step(*_: object) -> None:  # last action of the worker being waited for
         storage.register("a")
         if leaves:
             child.tables.slots.release(3)
 
     storage.register("before")
-    monkeypatch.setattr(process, "NOTES", 1)  # so that there may be more at once
+    monkeypatch.setattr(process, "NOTES", 1)  # so that work remains after one batch
     monkeypatch.setattr(process, "LAST_WORDS_S", 60.0 if leaves else 0.05)
     monkeypatch.setattr(select, "select", last_step)
     poll = SimpleNamespace(register=lambda fd, _: watched.append(fd), poll=sleep)
@@ -1532,7 +1530,7 @@ def test_it_follows_workers_to_their_end_and_notes_where_all_is(
     assert (farewell_of(child.tables.location)[0] > 0) == leaves
 
 
-def test_each_time_that_it_is_woken_it_shows_that_it_lives_and_wakes_others(storage, monkeypatch):
+def test_each_wakeup_sends_heartbeat_and_wakes_readers(storage, monkeypatch):
     child, done, tables = storage.child, [], storage.child.tables
     storage.play()
     bell = storage.process.wake_fd = os.eventfd(1, os.EFD_NONBLOCK)
@@ -1551,7 +1549,8 @@ def test_each_time_that_it_is_woken_it_shows_that_it_lives_and_wakes_others(stor
     assert storage.process.serve() == 0
     assert done == ["beat", *2 * ("beat", "wake", "sleep"), "beat"]
     assert not tables.changes.sleeps(READER_STORAGE)
-    with pytest.raises(BlockingIOError):  # or it would never sleep again
+    # the eventfd must be drained, or the process would never sleep again
+    with pytest.raises(BlockingIOError):
         os.eventfd_read(bell)
     os.close(bell)
 
@@ -1560,7 +1559,7 @@ def test_each_time_that_it_is_woken_it_shows_that_it_lives_and_wakes_others(stor
     ("settings", "is_woken"),
     [({}, True), ({"mode": BACK}, False), ({"mode": BACK, "calls": "realtime"}, True)],
 )
-def test_it_is_woken_for_what_somebody_waits_for(storage, is_woken):
+def test_changes_wake_process_only_in_write_through_modes(storage, is_woken):
     storage.play()
     assert storage.process._fall_asleep()
     assert storage.child.tables.changes.sleeps(READER_STORAGE) == is_woken
@@ -1578,8 +1577,8 @@ def test_it_is_woken_for_what_somebody_waits_for(storage, is_woken):
         ({}, ("dialog", "db_mode", "realtime")),
     ],
 )
-def test_what_is_stored_from_the_next_start_on_is_not_taken_for_removed(storage, changed):
-    """The database has had everything that was to be in it."""
+def test_newly_stored_table_is_not_treated_as_deleted(storage, changed):
+    """The database held everything that it was configured to hold."""
     child = storage.child
     storage.play()
     storage.register("a"), storage.call(1), storage.play(1)
@@ -1592,8 +1591,8 @@ def test_what_is_stored_from_the_next_start_on_is_not_taken_for_removed(storage,
 
 
 @pytest.mark.parametrize("settings", [{"policy": "parallel"}])
-def test_an_address_that_comes_has_the_rows_read_again(storage, monkeypatch, lines):
-    """Another server had it until now, and has written some. Linked ones have said so before."""
+def test_acquiring_virtual_ip_reloads_rows(storage, monkeypatch, lines):
+    """The previous holder of the address has written rows. Cluster peers replicate them instead."""
     storage.play()
     child, arrivals, found = storage.child, storage.process.arrivals, []
     phone = "VALUES (?, 'example.com', 'sip:a@b', ?, '2026-01-01 00:00:00')"
@@ -1612,7 +1611,7 @@ def test_an_address_that_comes_has_the_rows_read_again(storage, monkeypatch, lin
 
 
 @pytest.mark.parametrize("settings", [{"policy": "parallel"}])
-def test_what_no_database_has_when_the_server_stops_is_said(storage, lines, monkeypatch):
+def test_unwritten_changes_are_logged_at_shutdown(storage, lines, monkeypatch):
     storage.play()
     for number in (0, 1):
         storage.ask(Kind.SET_DATABASE, number, 0, 0)
@@ -1627,7 +1626,7 @@ def test_what_no_database_has_when_the_server_stops_is_said(storage, lines, monk
     assert not [*storage.child.config.node.runtime_dir.glob("*.db-wal")], "the files are closed"
 
 
-def test_it_is_not_taken_for_hung_between_slow_statements(storage, monkeypatch):
+def test_heartbeat_is_sent_between_slow_statements(storage, monkeypatch):
     signs = []
     monkeypatch.setattr(Child, "breathe", lambda _: signs.append(1))
     storage.end(), storage.begin(), signs.clear()
@@ -1636,7 +1635,7 @@ def test_it_is_not_taken_for_hung_between_slow_statements(storage, monkeypatch):
 
 
 @pytest.mark.parametrize("settings", [{"mode": "sql-only", "use_domain": False, "auth": True}])
-def test_who_has_run_out_is_told_of_with_his_own_domain(storage):
+def test_expiry_event_has_domain_of_its_user(storage):
     here, events = Address.parse(b"127.0.0.1", 5070).sockaddr, storage.child.tables.events
     for port, domain in enumerate(("example.com", "b.example"), 5071):
         storage.ask(Kind.REGISTER, register("alice", port, domain=domain), here, b"127.0.0.1:5060")
@@ -1646,8 +1645,8 @@ def test_who_has_run_out_is_told_of_with_his_own_domain(storage):
 
 
 @pytest.mark.parametrize("settings", [{"mode": "sql-only"}])
-def test_nobody_is_registered_by_letters_that_the_table_lacks(storage, lines):
-    """Anybody can dial them, and OpenSIPS' tables are often in latin1."""
+def test_lookup_with_unsupported_characters_finds_nothing(storage, lines):
+    """Any caller can dial such characters, and OpenSIPS tables are often in latin1."""
     storage.fail("location.username =", 1267)
     found = storage.parts(Kind.LOOKUP, "\N{MUSHROOM}@example.com".encode())
     assert found == [Part(0, Status.ANSWERED, False, [])]
@@ -1655,7 +1654,7 @@ def test_nobody_is_registered_by_letters_that_the_table_lacks(storage, lines):
 
 
 @pytest.mark.parametrize("settings", [{"mode": "sql-only"}])
-def test_a_database_that_was_lost_before_it_told_its_zone_is_asked_for_it_again(tokyo, storage):
+def test_time_zone_is_queried_again_after_connection_loss(tokyo, storage):
     here, began = Address.parse(b"127.0.0.1", 5070).sockaddr, time.strftime("%F %T")
     storage.process.stores.databases[1].breaker.allowed = False
     failing = storage.fail("localtime", 2006)
@@ -1666,12 +1665,12 @@ def test_a_database_that_was_lost_before_it_told_its_zone_is_asked_for_it_again(
 
 
 @pytest.mark.parametrize("settings", [{"mode": "sql-only"}])
-def test_rows_are_locked_for_a_register_alone_and_all_of_a_user_can_be_removed(storage):
+def test_only_register_locks_rows_and_wildcard_removes_all(storage):
     here, locks = Address.parse(b"127.0.0.1", 5070).sockaddr, []
 
     def note(_: Any, statement: Any, *__: Any) -> None:
         if statement.is_select:
-            locks.append("FOR UPDATE" in str(statement))  # which SQLite is not told
+            locks.append("FOR UPDATE" in str(statement))  # the clause is not sent to SQLite
 
     storage.turn()
     event.listen(storage.process.stores.databases[0].engine, "before_execute", note)
@@ -1684,7 +1683,7 @@ def test_rows_are_locked_for_a_register_alone_and_all_of_a_user_can_be_removed(s
     assert locks == [True, True, True, False]
 
 
-def test_the_patience_with_a_note_that_is_not_finished_goes_by_milliseconds(storage):
+def test_change_reader_is_given_time_in_milliseconds(storage):
     times = []
     storage.process.reader = SimpleNamespace(take=lambda _, at: times.append(at) or [], overrun=0)
     assert (storage.process.take_notes(1.5), times) == (0, [1_500])

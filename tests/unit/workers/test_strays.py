@@ -1,4 +1,4 @@
-"""A datagram goes from one node's worker to that of another, or back when that node is gone."""
+"""Tests for forwarding a datagram to another node's worker, or back if that node is down."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ SENDER = bytes(range(16))
 
 
 class Node:
-    """What the messenger of a node has to do with; the call is its second worker's."""
+    """Fake environment of one node's `StrayMessenger`; its second worker owns the call."""
 
     def __init__(self, number: int, peer: int) -> None:
         self.first, self.inbox = Inbox.create(None, 4096), Inbox.create(None, 4096)
@@ -50,7 +50,7 @@ class Node:
         self.messenger.listen(cluster)
 
     def hear(self, other: Node) -> None:
-        """What the other node has sent."""
+        """Receive the frames that `other` has sent."""
         for _, _, data in other.wire.outbox:
             frame = decode(data)
             self.handlers[frame.kind](self.link, frame, 0, 0)
@@ -71,7 +71,7 @@ def message(listener: int = 0) -> bytes:
     return bytes((STRAY,)) + b"\2\4" + Stray(listener, SENDER, OPTIONS).encode()
 
 
-def test_it_comes_to_the_worker_as_from_the_phone(nodes):
+def test_forwarded_datagram_reaches_worker_with_original_source(nodes):
     one, two = nodes
     one.messenger.send(message())
     assert one.inbox.pop(9) == [(0, SENDER, 0, OPTIONS)], "without that node it stays"
@@ -84,7 +84,7 @@ def test_it_comes_to_the_worker_as_from_the_phone(nodes):
     assert os.eventfd_read(two.eventfd) == 1, "it is woken"
 
 
-def test_a_copy_comes_to_the_worker_of_another_node_alone(nodes):
+def test_copy_reaches_only_worker_of_other_node(nodes):
     one, two = nodes
     one.messenger.send(bytes((COPY,)) + OPTIONS)
     one.link.next_hop = 2
@@ -96,7 +96,7 @@ def test_a_copy_comes_to_the_worker_of_another_node_alone(nodes):
     assert two.first.empty
 
 
-def test_all_workers_hear_of_an_invite_that_waits_for_any_may_read_its_cancel(nodes):
+def test_pending_invite_is_announced_to_all_workers(nodes):
     one, two = nodes
     invite = b"INVITE sip:bob@example.com SIP/2.0\r\nCall-ID: x\r\n\r\n"
     one.link.next_hop = 2
@@ -106,7 +106,7 @@ def test_all_workers_hear_of_an_invite_that_waits_for_any_may_read_its_cancel(no
     assert two.first.pop(9) == two.inbox.pop(9) == [(INTERNAL_LISTENER, b"", 0, told)]
 
 
-def test_what_does_not_fit_is_dropped(nodes):
+def test_undeliverable_datagram_is_dropped(nodes):
     one, _ = nodes
     one.messenger.send(message(listener=1))
     assert one.inbox.empty

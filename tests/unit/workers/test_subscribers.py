@@ -1,4 +1,4 @@
-"""Users in the database: whoever changes a password, the old one is good for nothing."""
+"""Tests for subscriber rows and schema setup: a password change invalidates all old hashes."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def hashes(password: bytes, realm: bytes = b"example.com") -> list[str]:
     return [each.decode() for each in (*made, full)]
 
 
-def test_a_password_that_another_tool_changes_ends_the_old_one(url: str) -> None:
+def test_password_change_by_other_tool_clears_old_hashes(url: str) -> None:
     assert "trigger sipherd_one_password made" in setup.create(url)
     assert setup.create(url) == setup.upgrade(url) == setup.check(url) == []
     add_user(url, "bob", "example.com", "example.com", "first")
@@ -62,7 +62,7 @@ def test_a_password_that_another_tool_changes_ends_the_old_one(url: str) -> None
     assert row(url) == [new[0], "", "", new[3], ""]
 
 
-def test_a_new_file_is_for_the_owner_of_its_folder_alone(tmp_path: Path) -> None:
+def test_new_database_file_is_private_to_directory_owner(tmp_path: Path) -> None:
     setup.create(f"sqlite:///{tmp_path}/a/b/one.db")
     folder = tmp_path / "a" / "b"
     owner = (os.geteuid(), folder.stat().st_gid) if os.geteuid() else (65_534, 65_533)
@@ -73,11 +73,11 @@ def test_a_new_file_is_for_the_owner_of_its_folder_alone(tmp_path: Path) -> None
     assert (folder.stat().st_mode | made.st_mode) & 0o027 == 0
 
 
-def test_what_another_version_has_made_is_named_only_if_it_is_of_no_use(url: str) -> None:
+def test_schema_of_other_version_is_reported_only_if_unusable(url: str) -> None:
     setup.create(url)
     change(url, "ALTER TABLE subscriber RENAME ha1b TO HA1B")
     change(url, "DROP TRIGGER sipherd_one_password")
-    change(url, "ALTER TABLE domain DROP accept_subdomain")  # OpenSIPS 3.5 goes on using it
+    change(url, "ALTER TABLE domain DROP accept_subdomain")  # OpenSIPS 3.5 still uses this table
     for table, number in (("domain", 3), ("uri", 99)):
         change(url, f"UPDATE version SET table_version = {number} WHERE table_name = '{table}'")
     assert setup.upgrade(url) == ["trigger sipherd_one_password made"]
@@ -87,7 +87,7 @@ def test_what_another_version_has_made_is_named_only_if_it_is_of_no_use(url: str
     assert setup.check(url) == [f"{each} is missing" for each in missing]
 
 
-def test_each_row_of_a_record_counts_in_its_sum(url: str) -> None:
+def test_duplicate_rows_count_in_record_checksum(url: str) -> None:
     setup.create(url)
     change(url, "DROP TABLE uri")
     change(
@@ -108,27 +108,27 @@ def test_records_are_listed_in_order_and_named_by_their_whole_key(url: str) -> N
     assert setup.differences(here, there) == ["uri u example.com 36: only here"]
 
 
-def test_no_trigger_is_made_for_a_column_that_is_not_there(url: str) -> None:
+def test_trigger_is_not_created_when_column_is_missing(url: str) -> None:
     change(url, "CREATE TABLE subscriber (id, password, ha1, ha1_sha256, ha1_sha512t256)")
     assert "not made, for subscriber lacks ha1b" in setup.create(url)[-1]
 
 
-def test_a_server_with_few_tables_and_columns_of_its_own_is_judged_by_ours(url: str) -> None:
+def test_check_ignores_custom_columns_and_reports_short_ones(url: str) -> None:
     change(url, "CREATE TABLE uri (own TEXT, username CHAR(9))")
     with create_engine(url).connect() as connection:
-        connection.dialect.name = "mysql"  # whose columns hold no more than they say
+        connection.dialect.name = "mysql"  # MySQL enforces declared column sizes
         (words,) = (each for each in setup._faults(connection) if not each.endswith("missing"))
     assert words == "column uri.username has room for 9 characters, not for 64"
 
 
-def test_a_table_of_another_version(url: str) -> None:
+def test_subscriber_table_of_older_version_works_and_can_be_upgraded(url: str) -> None:
     change(url, "CREATE TABLE subscriber (id INTEGER PRIMARY KEY, username, domain, password, ha1)")
     add_user(url, "bob", "example.com", "example.com", "first")
     assert row(url, "ha1") == hashes(b"first")[:1]
     assert "column subscriber.ha1_sha256 is missing" in setup.check(url)
     assert not any("ha1b" in fault for fault in setup.check(url))
     assert setup.create(url)[-1].endswith("lacks ha1_sha256: `sipherd db upgrade` makes both")
-    change(url, "UPDATE subscriber SET ha1 = 'new'")  # which no trigger stands in the way of
+    change(url, "UPDATE subscriber SET ha1 = 'new'")  # no trigger blocks this
     done = {"column subscriber.ha1b added", "trigger sipherd_one_password made"}
     assert done <= {*setup.upgrade(url)}
     assert setup.check(url) == []
@@ -145,11 +145,11 @@ def test_a_table_of_another_version(url: str) -> None:
         ("bob@Elsewhere.net.", ("bob", "elsewhere.net")),
     ],
 )
-def test_whose_user_it_is(user: str, found: tuple[str, str]) -> None:
+def test_user_argument_is_split_into_name_and_domain(user: str, found: tuple[str, str]) -> None:
     assert parse_user(user, ("192.0.2.1", "example.com", "example.org")) == found
 
 
-def test_who_can_have_which_password(url: str) -> None:
+def test_invalid_usernames_and_password_lengths_are_rejected(url: str) -> None:
     setup.create(url)
     odd = ('a"b', "a\\b", "a b", "a\x7fb", "a@b c", "a@b\x7fc")
     for user in ("", "@example.com", "a@", *odd, "ü" * (AOR_BYTES // 2 + 1)):
@@ -168,7 +168,7 @@ def test_who_can_have_which_password(url: str) -> None:
     assert users(url) == ["has1@a.example", f"has{PASSWORD_BYTES}@a.example"]
 
 
-def test_a_password_stands_there_only_where_it_is_read(url: str) -> None:
+def test_plaintext_password_is_stored_only_on_request(url: str) -> None:
     setup.create(url)
     add_user(url, "bob", "example.com", "realm", " first ", is_kept=True)
     assert row(url) == [*hashes(b" first ", b"realm"), " first "]
@@ -176,7 +176,7 @@ def test_a_password_stands_there_only_where_it_is_read(url: str) -> None:
     assert row(url) == [*hashes(b"second"), ""]
 
 
-def test_users_come_and_go_with_their_other_names(url: str) -> None:
+def test_removing_user_also_removes_aliases_and_uris(url: str) -> None:
     setup.create(url)
     for name, domain in (("bob", "example.com"), ("ann", "example.com"), ("bob", "a.example")):
         assert add_user(url, name, domain, domain, "x") == f"{name}@{domain} added"
@@ -194,7 +194,7 @@ def test_users_come_and_go_with_their_other_names(url: str) -> None:
 
 
 @pytest.mark.parametrize("written", ["example.com", "Example.COM", "example.com.", "EXAMPLE.COM."])
-def test_a_domain_is_the_same_however_it_is_written(url: str, written: str) -> None:
+def test_domain_matches_regardless_of_case_and_trailing_dot(url: str, written: str) -> None:
     setup.create(url)
     change(url, f"INSERT INTO subscriber (username, domain) VALUES ('bob', '{written}')")
     change(url, f"INSERT INTO uri (username, domain, uri_user) VALUES ('bob', '{written}', 'b')")
@@ -211,8 +211,8 @@ def test_a_domain_is_the_same_however_it_is_written(url: str, written: str) -> N
     assert remove_user(url, "bob", "example.com")
 
 
-def test_a_name_in_other_letters_is_not_that_of_the_user_whom_the_database_finds(url: str) -> None:
-    """MariaDB compares so. Hashes that are made for Bob would lock bob out."""
+def test_username_differing_only_in_case_is_not_confused(url: str) -> None:
+    """MariaDB compares case-insensitively. Hashes computed for Bob would lock bob out."""
     columns = "id INTEGER PRIMARY KEY, username COLLATE NOCASE, domain, password, ha1"
     change(url, f"CREATE TABLE subscriber ({columns})")
     add_user(url, "bob", "example.com", "example.com", "first")

@@ -32,12 +32,12 @@ def system() -> Iterator[System]:
     made.world.close()
 
 
-def test_its_own_signs_of_life_are_in_milliseconds(world):
+def test_supervisor_heartbeat_is_in_milliseconds(world):
     assert world.run(world.later(60.0)) == 0
     assert world.property.rows.beats[0] >= 160_000
 
 
-def test_whom_the_workers_wait_for_is_forked_before_them_and_all_others_after(world):
+def test_awaited_children_are_forked_before_workers_and_others_after(world):
     specs = [
         ChildSpec("streams", int, count=2),
         ChildSpec("worker", int, reads_sockets=True),
@@ -65,7 +65,7 @@ def test_it_serves_once_every_process_is_up(world, late):
     assert running == [False, False, True]
 
 
-def test_the_service_manager_hears_of_life_while_everybody_lives(world):
+def test_watchdog_is_fed_while_all_children_are_alive(world):
     fed: list[float] = []
     manager = world.property.manager
     manager.watchdog_s = 1.5
@@ -75,7 +75,7 @@ def test_the_service_manager_hears_of_life_while_everybody_lives(world):
     assert fed == [102.0, 104.0, 106.0, 108.0, 111.0]
 
 
-def test_who_is_waited_for_does_not_keep_the_service_manager_waiting(world):
+def test_pending_restart_does_not_starve_watchdog(world):
     fed: list[float] = []
     world.property.manager.watchdog_s = 1.5
     world.property.manager.alive = lambda: fed.append(world.machine.clock)
@@ -88,8 +88,8 @@ def test_who_is_waited_for_does_not_keep_the_service_manager_waiting(world):
     assert len(fed) == 2
 
 
-def test_a_worker_that_was_killed_after_its_time_is_not_replaced_nor_held_against_the_end(system):
-    """Neither is one whose successor had yet to be forked."""
+def test_worker_killed_after_drain_is_not_replaced_and_stop_is_clean(system):
+    """A worker whose replacement had not been forked yet is not replaced either."""
 
     def relapse() -> None:
         system.supervisor.slots[1].failures.extend([system.machine.clock] * 7)
@@ -105,7 +105,7 @@ def test_a_worker_that_was_killed_after_its_time_is_not_replaced_nor_held_agains
     assert system.property.closed == [True]
 
 
-def test_tables_in_which_somebody_was_killed_are_not_left_as_clean(system):
+def test_tables_are_not_marked_clean_after_children_were_killed(system):
     assert (system.run(system.send(signal.SIGQUIT)), system.property.closed) == (0, [False])
 
 
@@ -114,7 +114,7 @@ def test_stopping_writes_every_stop_fd(world):
     assert all(os.eventfd_read(fd) for fd in world.stop_fds)
 
 
-def test_nobody_takes_the_room_that_is_made_in_a_server_that_stops(world):
+def test_retired_child_is_not_replaced_during_shutdown(world):
     def leave() -> None:
         world.supervisor.slots[1].ends_by = 1e9
         world.machine.end(world.pids[1], ExitCode.OK)
@@ -124,7 +124,7 @@ def test_nobody_takes_the_room_that_is_made_in_a_server_that_stops(world):
     assert world.machine.forks == 3
 
 
-def test_who_follows_one_that_had_to_make_room_is_left_alone_while_calls_end(system):
+def test_replacement_of_retired_child_is_left_alone_while_calls_drain(system):
     def ask() -> None:
         system.supervisor.slots[0].ends_by = system.machine.clock + 1.0
 
@@ -134,7 +134,7 @@ def test_who_follows_one_that_had_to_make_room_is_left_alone_while_calls_end(sys
     assert system.property.closed == [True]
 
 
-def test_a_boot_failure_later_is_tried_again(world):
+def test_boot_failure_after_startup_is_retried(world):
     def fail() -> None:
         world.machine.end(world.pids[1], ExitCode.BOOT_FAILED)
 
@@ -156,7 +156,7 @@ def test_an_unknown_child_is_ignored(world):
 
 
 def once(world: World, holder: Any, name: str, error: Exception, times: int = 1) -> None:
-    """Let a call fail a few times, then be what it was."""
+    """Make a method raise `error` the next `times` times, then work normally."""
     whole, left = getattr(holder, name), [times]
 
     def failing(*args: Any, **named: Any) -> Any:
@@ -177,7 +177,7 @@ def once(world: World, holder: Any, name: str, error: Exception, times: int = 1)
         (ValueError("?"), "supervisor goes on {'error': \"ValueError('?')\""),
     ],
 )
-def test_whatever_keeps_a_child_from_being_forked_it_is_tried_again(world, error, said):
+def test_fork_is_retried_after_any_error(world, error, said):
     def kill() -> None:
         once(world, world.property, "open_slot", error)
         world.machine.end(world.pids[2], None, signal.SIGKILL)
@@ -190,7 +190,7 @@ def test_whatever_keeps_a_child_from_being_forked_it_is_tried_again(world, error
     assert sum(line.startswith(said) for line in world.property.said) == 1
 
 
-def test_an_order_that_failed_for_want_of_memory_is_obeyed_in_the_next_turn(world):
+def test_signal_is_handled_in_next_iteration_after_memory_error(world):
     def term() -> None:
         once(world, world.property.manager, "stopping", MemoryError(), times=3)
         world.machine.signals = [signal.SIGTERM]
@@ -203,7 +203,7 @@ def test_an_order_that_failed_for_want_of_memory_is_obeyed_in_the_next_turn(worl
 
 
 @pytest.mark.parametrize("name", ["release", "counters"])
-def test_an_end_that_could_not_be_noted_is_made_good_all_the_same(world, name):
+def test_child_is_replaced_despite_error_while_recording_exit(world, name):
     def kill() -> None:
         once(world, world.property.rows, name, MemoryError())
         world.machine.end(world.pids[1], None, signal.SIGKILL)
@@ -213,7 +213,7 @@ def test_an_end_that_could_not_be_noted_is_made_good_all_the_same(world, name):
     assert world.property.closed == [True]
 
 
-def test_who_is_up_and_could_not_be_noted_is_noted_in_the_next_turn(world):
+def test_readiness_is_recorded_in_next_iteration_after_error(world):
     once(world, world.property.log, "debug", MemoryError(), times=2)
     world.machine.script = [world.all_up, *[lambda: None] * 2, world.term, world.all_end]
     assert world.supervisor.run() == 0
@@ -221,7 +221,7 @@ def test_who_is_up_and_could_not_be_noted_is_noted_in_the_next_turn(world):
 
 
 @pytest.mark.parametrize("name", ["keep_sockets", "gauges", "ready"])
-def test_the_start_is_told_again_if_that_failed(world, name):
+def test_ready_notification_is_retried_after_error(world, name):
     told: list[str] = []
     manager = world.property.manager
     manager.ready = told.append  # type: ignore[method-assign]
@@ -232,7 +232,7 @@ def test_the_start_is_told_again_if_that_failed(world, name):
     assert told == ["running"]
 
 
-def test_what_can_never_be_dealt_with_is_dropped_and_stops_nothing_else(world):
+def test_event_that_always_fails_is_dropped_without_blocking_others(world):
     def hang_up() -> None:
         once(world, world.supervisor, "_on_signal", ValueError("?"), times=FAULTS_BORNE + 1)
         world.machine.signals = [signal.SIGHUP]
@@ -249,7 +249,7 @@ def test_what_can_never_be_dealt_with_is_dropped_and_stops_nothing_else(world):
     assert len(failed) == 2 * (FAULTS_BORNE + 1), "each has had all its tries"
 
 
-def test_of_a_long_trace_the_end_is_told(world):
+def test_long_traceback_is_logged_from_its_end(world):
     def dig(depth: int) -> None:
         if not depth:
             raise ValueError("the bottom")
@@ -262,7 +262,7 @@ def test_of_a_long_trace_the_end_is_told(world):
 
 
 def test_children_that_run_already_are_neither_forked_nor_announced_again(world):
-    """As after an upgrade, in which one of them has yet to come."""
+    """This is the state after an upgrade that adds one new child."""
     slots, serving = world.supervisor.slots, world.supervisor.generations.serving
     for slot in serving.slots:
         slot.pid = world.machine.fork(int)
@@ -271,13 +271,13 @@ def test_children_that_run_already_are_neither_forked_nor_announced_again(world)
     assert (world.machine.forks, world.property.done["sockets kept"]) == (2, 0)
 
 
-def test_patience_begins_anew_with_who_is_up_at_last(world):
+def test_hang_timer_restarts_when_slow_child_becomes_ready(world):
     starting = [world.silent(1.0, FIRST_ROW)] * 20
     world.machine.script = [*starting, world.all_up, *starting[:2], world.term, world.all_end]
     assert (world.supervisor.run(), world.machine.sent) == (0, [])
 
 
-def test_tables_that_cannot_be_closed_do_not_keep_the_server_from_ending(world):
+def test_error_closing_tables_does_not_prevent_exit(world):
     once(world, world.property.tables, "close", MemoryError())
     assert world.run() == 0
     assert any(line.startswith("supervisor goes on") for line in world.property.said)
@@ -286,7 +286,7 @@ def test_tables_that_cannot_be_closed_do_not_keep_the_server_from_ending(world):
 @pytest.mark.parametrize(
     ("setting", "number"), [("slow_seconds", signals.TRACE), ("hang_seconds", signal.SIGABRT)]
 )
-def test_it_is_patient_for_as_long_as_the_file_says(world, setting, number):
+def test_slow_and_hang_timeouts_follow_settings(world, setting, number):
     settings, sent = world.property.config.workers, []
     settings.slow_seconds = settings.hang_seconds = 99.0
     setattr(settings, setting, 4.0)
@@ -297,7 +297,7 @@ def test_it_is_patient_for_as_long_as_the_file_says(world, setting, number):
 
 
 @pytest.mark.parametrize("seconds", [6.0, 11.0, 3_600.0])
-def test_a_long_sleep_of_all_is_no_hang(world, seconds):
+def test_suspension_of_all_processes_is_not_a_hang(world, seconds):
     def sleep() -> None:
         world.machine.clock += seconds
 
@@ -305,7 +305,7 @@ def test_a_long_sleep_of_all_is_no_hang(world, seconds):
     assert world.machine.sent == []
 
 
-def test_nobody_is_missed_in_a_place_that_waits_for_its_next_process(world):
+def test_slot_awaiting_restart_is_not_checked_for_hangs(world):
     def crash() -> None:
         world.supervisor.slots[1].failures.extend([world.machine.clock] * 12)
         world.machine.end(world.pids[1], None, signal.SIGSEGV)
@@ -314,14 +314,14 @@ def test_nobody_is_missed_in_a_place_that_waits_for_its_next_process(world):
     assert (world.machine.sent, world.machine.forks) == ([], 3)
 
 
-def test_lines_that_a_slow_reader_has_left_are_tried_again_soon(world):
+def test_pending_log_lines_are_flushed_soon(world):
     sink = world.property.log_output.sink
     sink.waiting, sink.flush = True, lambda: setattr(sink, "waiting", False)
     assert 0.0 < world.supervisor._timeout() <= FLUSH_S
     assert (world.run(), sink.waiting) == (0, False)
 
 
-def test_a_turn_that_failed_is_followed_by_a_pause(world):
+def test_failed_iteration_is_followed_by_a_pause(world):
     world.supervisor.slots[0].respawn_at = 0.0
     assert world.supervisor._timeout() == 0.0
     world.supervisor._survive(ValueError())

@@ -1,4 +1,4 @@
-"""What a service manager is told, and what it has handed down."""
+"""Tests for systemd integration: notifications, watchdog and the file descriptor store."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def listener(tmp_path: Path) -> Iterator[socket.socket]:
 
 @pytest.fixture
 def make() -> Iterator[Make]:
-    """A way to the service manager, by what the environment says."""
+    """Yield a factory that creates a `ServiceManager` from environment variables."""
     made: list[ServiceManager] = []
 
     def manager(environment: dict[str, str]) -> ServiceManager:
@@ -56,7 +56,7 @@ def make() -> Iterator[Make]:
         ("", "x", 0.0),
     ],
 )
-def test_the_watchdog_is_fed_twice_in_its_time_if_it_is_ours(pid, period, seconds, listener, make):
+def test_watchdog_interval_is_half_of_period_if_pid_matches(pid, period, seconds, listener, make):
     address, pid = listener.getsockname(), pid.replace("ours", str(os.getpid()))
     given = {"NOTIFY_SOCKET": address, "WATCHDOG_PID": pid, "WATCHDOG_USEC": period, "HOME": "/"}
     manager = make(given)
@@ -77,12 +77,12 @@ def test_the_watchdog_is_fed_twice_in_its_time_if_it_is_ours(pid, period, second
         (lambda manager: manager.forget("a"), "FDSTOREREMOVE=1\nFDNAME=a"),
     ],
 )
-def test_its_words(tell, said, listener, make):
+def test_notification_messages(tell, said, listener, make):
     tell(make({"NOTIFY_SOCKET": listener.getsockname()}))
     assert listener.recv(999).decode().startswith(said)
 
 
-def test_one_that_has_an_abstract_name_is_told_and_never_waited_for(make):
+def test_abstract_notify_socket_works_and_never_blocks(make):
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as listener:
         listener.bind("")
         manager = make({"NOTIFY_SOCKET": "@" + listener.getsockname()[1:].decode()})
@@ -91,21 +91,21 @@ def test_one_that_has_an_abstract_name_is_told_and_never_waited_for(make):
         assert not manager._socket.getblocking()
 
 
-def test_one_that_has_gone_or_never_was_there_is_nobody_to_tell(listener, make, tmp_path):
+def test_missing_or_closed_notify_socket_is_ignored(listener, make, tmp_path):
     managers = [make({"NOTIFY_SOCKET": str(tmp_path / name)}) for name in ("notify", "nowhere")]
     listener.close()
     for each in managers:
         each.ready("up")
 
 
-def test_a_reload_bears_the_time_in_microseconds(listener, make):
+def test_reloading_notification_has_time_in_microseconds(listener, make):
     before_us = time.monotonic_ns() // 1_000
     make({"NOTIFY_SOCKET": listener.getsockname()}).reloading()
     said_us = int(listener.recv(999).rpartition(b"=")[2])
     assert before_us <= said_us <= time.monotonic_ns() // 1_000
 
 
-def test_what_was_kept_before_makes_room_for_the_sockets_that_there_are(listener, make):
+def test_fd_store_is_cleared_before_sockets_are_stored(listener, make):
     endpoints = [Endpoint("127.0.0.1", port) for port in (5060, 5070)]
     groups = {each: SocketGroup(each, [listener.fileno()] * 2, 0, 2) for each in endpoints}
     manager = make({"NOTIFY_SOCKET": listener.getsockname()})
@@ -137,13 +137,13 @@ def test_more_sockets_than_fit_into_a_message_are_kept(listener, make):
     assert kept == [MOST_FDS, 2]
 
 
-def test_what_was_handed_to_another_process_is_not_ours():
+def test_descriptors_passed_to_another_pid_are_ignored():
     given = {"LISTEN_PID": "1", "LISTEN_FDS": "2", "LISTEN_FDNAMES": "a:b", "HOME": "/"}
     assert handed_down(given) == {}
     assert given == {"HOME": "/"}
 
 
-def test_what_was_handed_to_us_is_known_by_its_names(listener, monkeypatch):
+def test_passed_descriptors_are_grouped_by_name(listener, monkeypatch):
     first = max(map(int, os.listdir("/proc/self/fd"))) + 1
     fds = [os.dup2(listener.fileno(), first + number) for number in range(4)]
     monkeypatch.setattr("workers.supervisor.systemd.FIRST_FD", first)
@@ -155,7 +155,7 @@ def test_what_was_handed_to_us_is_known_by_its_names(listener, monkeypatch):
         os.close(fd)
 
 
-def test_an_address_that_is_elsewhere_and_a_small_buffer_are_told(log, lines):
+def test_nonlocal_address_and_small_receive_buffer_are_logged(log, lines):
     most = int(Path("/proc/sys/net/core/rmem_max").read_text())
     addresses = [f"{host}:{free_port()}" for host in ("127.0.0.1", "192.0.2.77")]
     config = Config.model_validate({"listen": {"udp": addresses, "receive_buffer": most + 8}})

@@ -1,4 +1,4 @@
-"""Registrations of two nodes over real tables: they agree, and nothing removed comes back."""
+"""Tests for binding replication on real tables: nodes converge and removals stay removed."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def pair(tmp_path: Path) -> Iterator[Pair]:
 
 
 def agree(pair: Pair) -> None:
-    """Nothing is under way, and all nodes hold the same."""
+    """Assert that all nodes are synchronized and hold the same data."""
     assert len(pair.roots()) == 1
     assert all(node.cluster.comparison.is_synced() for node in pair.nodes.values())
 
@@ -48,8 +48,8 @@ def record(contact: bytes = URI_A, version: int = 5, flags: int = 0, expires: in
 # -- between two nodes -----------------------------------------------------------------------------
 
 
-def test_a_change_that_a_peer_overtakes_is_told_all_the_same(pair):
-    """Both in one record, and the peer's is taken before our own note of ours is read."""
+def test_local_change_overtaken_by_peer_is_still_replicated(pair):
+    """Both changes are in one record; the peer's is applied before the local one is read."""
     pair.register(1, b"alice", A)
     pair.run(50)
     pair.register(2, b"alice", B)
@@ -64,8 +64,8 @@ def test_a_change_that_a_peer_overtakes_is_told_all_the_same(pair):
 
 
 @pytest.mark.parametrize("removed", [False, True])
-def test_what_the_edge_made_meanwhile_is_told_with_what_came(pair, removed):
-    """A change here whose note has not been read when a peer's change of the same phone arrives."""
+def test_unread_local_change_is_replicated_after_merge(pair, removed):
+    """A peer's change to the same AoR arrives before the local change has been read."""
     pair.register(1, b"alice", A)
     pair.run(50)
     pair.register(2, b"alice", B)
@@ -88,11 +88,11 @@ def test_what_the_edge_made_meanwhile_is_told_with_what_came(pair, removed):
 
 @pytest.mark.parametrize("how", ["unregister", "star", "ul_rm", "ul_rm_contact"])
 def test_a_late_registration_does_not_come_back(pair, how):
-    """Registered at 2, removed at 1 before 1 has heard of it."""
+    """Node 2 refreshes the binding, and node 1 removes it before the refresh arrives."""
     pair.register(1, b"alice", A)
     pair.run(50)
     pair.held = []
-    pair.register(2, b"alice", A)  # a refresh, on its way
+    pair.register(2, b"alice", A)  # a refresh that is still in flight
     pair.run(30)
     editor = pair.editor(1)
     if how == "unregister":
@@ -110,7 +110,7 @@ def test_a_late_registration_does_not_come_back(pair, how):
     agree(pair)
 
 
-def test_a_contact_is_removed_where_nobody_has_heard_of_it(pair):
+def test_contact_is_removed_at_node_that_has_not_received_it(pair):
     pair.held = []
     pair.register(2, b"alice", A)
     pair.run(30)
@@ -123,7 +123,7 @@ def test_a_contact_is_removed_where_nobody_has_heard_of_it(pair):
 
 
 @pytest.mark.parametrize("known", [0, 1])
-def test_all_contacts_are_removed_where_not_all_have_been_heard_of(pair, known):
+def test_wildcard_removes_contacts_not_yet_replicated(pair, known):
     if known:
         pair.register(1, b"alice", B)
         pair.run(50)
@@ -143,7 +143,7 @@ def test_all_contacts_are_removed_where_not_all_have_been_heard_of(pair, known):
     agree(pair)
 
 
-def test_a_node_that_was_away_brings_nothing_back(pair):
+def test_returning_node_does_not_restore_removed_bindings(pair):
     pair.register(1, b"alice", A)
     pair.register(1, b"bob", B)
     pair.run(50)
@@ -162,7 +162,7 @@ def test_a_node_that_was_away_brings_nothing_back(pair):
     agree(pair)
 
 
-def test_a_restart_with_an_old_table_brings_nothing_back(pair):
+def test_restart_with_old_table_does_not_restore_removed_bindings(pair):
     pair.register(2, b"alice", A)
     pair.run(50)
     pair.cut = {2}
@@ -190,11 +190,11 @@ def test_a_restart_without_a_table_loses_nothing(pair):
     agree(pair)
 
 
-def test_a_killed_clusterer_begins_anew_and_nothing_is_missed(pair):
+def test_restarted_clusterer_misses_no_changes(pair):
     pair.register(1, b"alice", A)
     pair.run(50)
     for number in range(50):
-        pair.register(1, b"u%d" % number, A)  # noted, and nobody has read it
+        pair.register(1, b"u%d" % number, A)  # in the change ring, but not read yet
     pair.register(1, b"alice", A, expires=0)
     pair.boot(1)
     pair.run(10_000)
@@ -203,7 +203,7 @@ def test_a_killed_clusterer_begins_anew_and_nothing_is_missed(pair):
     agree(pair)
 
 
-def test_a_ring_that_was_overrun(tmp_path):
+def test_nodes_converge_after_change_ring_overrun(tmp_path):
     pair = Pair(tmp_path, units=64)
     pair.run(7_000)
     for number in range(500):
@@ -232,12 +232,12 @@ def test_tombstones_go_when_every_node_has_them(pair):
     agree(pair)
 
 
-def test_an_expiry_is_told_to_nobody(pair):
+def test_expiry_is_not_replicated(pair):
     pair.register(1, b"alice", A, expires=60)
     pair.run(61_000, step_ms=100)
     head = pair.nodes[1].cluster.replication.backlog.head
     assert pair.sweep(1) == 1
-    assert pair.sweep(2) == 0  # by our clock it ran out, its owner's may be behind
+    assert pair.sweep(2) == 0  # expired by this node's clock, but the owner's clock may be behind
     pair.run(5_000, step_ms=100)
     assert pair.sweep(2) == 1
     pair.run(100)
@@ -248,7 +248,7 @@ def test_an_expiry_is_told_to_nobody(pair):
 # -- the store alone -------------------------------------------------------------------------------
 
 
-def test_a_commit_on_the_way_is_merged_anew(pair):
+def test_merge_is_retried_after_concurrent_commit(pair):
     node = pair.nodes[1]
 
     class Overtaken(LocationAdapter):
@@ -284,7 +284,7 @@ def test_a_full_table_keeps_what_it_has(tmp_path):
     pair.close()
 
 
-def test_a_table_that_is_full_at_the_peer_is_told(tmp_path):
+def test_full_table_at_peer_is_reported(tmp_path):
     pair = Pair(tmp_path)
     pair.run(7_000)
     for number in range(2_000):
@@ -298,7 +298,7 @@ def test_a_table_that_is_full_at_the_peer_is_told(tmp_path):
     pair.close()
 
 
-def test_what_cannot_be_read_is_replaced(pair):
+def test_corrupt_record_is_replaced(pair):
     table = pair.nodes[1].table
     table.commit(ALICE, 0, b"garbage", 0, 1)
     store = pair.nodes[1].store
@@ -307,16 +307,16 @@ def test_what_cannot_be_read_is_replaced(pair):
     assert (table.gauges(), store.was) == ((1, 1), None)
 
 
-def test_what_a_peer_has_told_is_not_told_again(pair):
+def test_change_from_peer_is_not_replicated_again(pair):
     node = pair.nodes[1]
-    for number in range(2):  # behind a change of ours that has not been read
+    for number in range(2):  # after a local change that has not been read
         pair.register(1, b"u%d" % number, A)
         node.store.apply(LOCATION, ALICE, record(version=5 + number), AT_ONCE)
     assert [node.taken(limit) for limit in (1, 9, 9)] == [1, 1, 0]
     assert node.store.was == record()
 
 
-def test_units_and_due_of_what_is_applied(pair):
+def test_applied_record_sets_gauges_and_expiry(pair):
     node = pair.nodes[1]
     node.store.apply(LOCATION, ALICE, record(expires=77), Horizon(1, 10, 0, 0))
     assert (node.table.gauges(), node.table.expires_at(ALICE)) == ((1, 1), 77)
@@ -335,7 +335,7 @@ def test_a_scan_gives_everything_once(pair):
     assert TableStore(pair.nodes[1].ring, []).scan(0, 10) == ([], 0)
 
 
-def test_a_writer_that_died_means_reading_all_again(pair):
+def test_writer_crash_forces_full_rescan(pair):
     node = pair.nodes[1]
     assert node.store.at_end
     node.ring.note_stripe(LOCATION, 3)

@@ -1,4 +1,4 @@
-"""Table files in the runtime folder."""
+"""Tests for the table files in the runtime directory."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ def record(contact: bytes) -> bytes:
     return encode([Binding(contact), Binding(contact + b"2")])
 
 
-def test_the_files(config, log, tmp_path):
+def test_start_creates_expected_files_and_removes_stale_ones(config, log, tmp_path):
     for name in ("sources.table", "cluster.state", "worker-1.private"):
         (tmp_path / name).write_text("of the last start")
     open_tables(config, log).close(clean=True)
@@ -87,7 +87,7 @@ def test_the_files(config, log, tmp_path):
     ]
 
 
-def test_records_outlive_the_tables(config, log, lines):
+def test_records_survive_restart(config, log, lines):
     tables = open_tables(config, log)
     tables.location.commit(b"a@x", 0, record(b"sip:a@b"), 99, 2)
     tables.close(clean=True)
@@ -99,7 +99,7 @@ def test_records_outlive_the_tables(config, log, lines):
     again.close(clean=True)
 
 
-def test_a_changed_capacity_takes_the_records_along(config, log, tmp_path):
+def test_records_are_migrated_when_capacity_changes(config, log, tmp_path):
     tables = open_tables(config, log)
     for number in range(300):
         tables.location.commit(b"u%d@x" % number, 0, record(b"sip:a@b"), 99 + number, 2)
@@ -118,7 +118,7 @@ def test_a_changed_capacity_takes_the_records_along(config, log, tmp_path):
         kept.close(clean=True)
 
 
-def test_records_that_are_too_large_for_a_smaller_table_keep_theirs(config, log, lines, tmp_path):
+def test_capacity_is_kept_if_records_do_not_fit_smaller_table(config, log, lines, tmp_path):
     large = record(b"sip:a@" + b"b" * 900) + bytes(20_000)
     for capacity in (30_000, 500):
         location = LocationSettings(capacity=capacity)
@@ -131,7 +131,7 @@ def test_records_that_are_too_large_for_a_smaller_table_keep_theirs(config, log,
     assert not (tmp_path / "location.table.new").exists()
 
 
-def test_what_a_policy_has_removed_is_not_counted_in_a_larger_table_either(config, log):
+def test_removed_policy_entries_stay_uncounted_after_resize(config, log):
     kept = {name: getattr(config, name).model_dump() for name in ("node", "location")}
     for capacity in (100, 5_000):
         given = {"tables": {"notes": {"capacity": capacity}}}
@@ -147,7 +147,7 @@ def test_what_a_policy_has_removed_is_not_counted_in_a_larger_table_either(confi
         tables.close(clean=True)
 
 
-def test_calls_count_in_a_larger_table_as_before(config, log):
+def test_dialog_gauges_are_preserved_by_resize(config, log):
     for capacity in (100, 5_000):
         dialog = DialogSettings(enabled=True, capacity=capacity)
         tables = open_tables(config.model_copy(update={"dialog": dialog}), log)
@@ -166,7 +166,7 @@ def test_profiles_without_values_have_room_for_all_calls_too(config, log):
     tables.close(clean=True)
 
 
-def test_a_table_knows_how_it_was_left(config, log):
+def test_table_records_unclean_shutdown(config, log):
     open_tables(config, log).close(clean=False)
     tables = open_tables(config, log)
     assert (tables.location.loaded.was_clean, tables.location.loaded.same_boot) == (False, True)
@@ -175,7 +175,7 @@ def test_a_table_knows_how_it_was_left(config, log):
     tables.close(clean=True)
 
 
-def test_each_table_notes_what_changes_in_it_under_its_number(config, log):
+def test_each_table_reports_changes_under_its_id(config, log):
     given = {"dialog": {"enabled": True, "capacity": 100}, "tables": {"notes": {"capacity": 100}}}
     kept = {name: getattr(config, name).model_dump() for name in ("node", "location")}
     tables = open_tables(Config.model_validate({**kept, **given}), log)
@@ -198,11 +198,12 @@ def test_each_table_notes_what_changes_in_it_under_its_number(config, log):
     ("hours", "url", "is_kept"),
     [(0, "", False), (1, "", True), (0, "http://192.0.2.9/events", True)],
 )
-def test_events_are_kept_for_whoever_wants_them(config, log, tmp_path, hours, url, is_kept):
+def test_event_ring_exists_only_for_history_or_webhooks(config, log, tmp_path, hours, url, is_kept):
     kept = {name: getattr(config, name).model_dump() for name in ("node", "location")}
     given = {"control": {"history_hours": hours}, "webhook": {"url": url}}
     config = Config.model_validate({**kept, **given})
-    Inbox.create(str(tmp_path / EVENTS), 4_096).arena.close()  # of a version with less room
+    # left by a version with a smaller ring
+    Inbox.create(str(tmp_path / EVENTS), 4_096).arena.close()
     for begins in (True, False):
         tables = open_tables(config, log)
         assert (tables.events is not None) == is_kept
@@ -214,7 +215,7 @@ def test_events_are_kept_for_whoever_wants_them(config, log, tmp_path, hours, ur
         tables.close(clean=True)
 
 
-def test_who_comes_to_a_place_finds_nothing_of_its_last_worker(config, log, tmp_path):
+def test_reused_worker_position_starts_empty(config, log, tmp_path):
     tables = open_tables(config, log)
     assert {tables.shards.owner(call) for call in range(9)} == {0, 1}, "both have calls"
     assert tables.inbox(0).push(0, b"", 0, b"late")
@@ -225,12 +226,13 @@ def test_who_comes_to_a_place_finds_nothing_of_its_last_worker(config, log, tmp_
     tables.close(clean=True)
 
 
-def test_an_upgrade_goes_on_with_each_file_and_adds_what_is_missing(config, log, tmp_path):
+def test_upgrade_inherits_each_file_and_creates_missing_ones(config, log, tmp_path):
     kept = {name: getattr(config, name).model_dump() for name in ("node", "location")}
     config = Config.model_validate({**kept, "tables": {"notes": {"capacity": 100}}})
     tables = open_tables(config, log)
-    tables.slots = ProcessTable.create(None, tables.slots.rows, 5)  # of a version that counts less
-    path = str(tmp_path / "processes-2.table")  # and of the next, which lacks one counter
+    # from a version with fewer counters
+    tables.slots = ProcessTable.create(None, tables.slots.rows, 5)
+    path = str(tmp_path / "processes-2.table")  # from the next version, which lacks one counter
     tables.slots.further = ProcessTable.create(path, tables.slots.rows, COLUMNS - 6)
     tables.scripts["notes"].commit(b"key", 0, b"record", 99, 1)
     tables.inbox(1).push(0, b"", 0, b"late")
@@ -252,7 +254,7 @@ def test_an_upgrade_goes_on_with_each_file_and_adds_what_is_missing(config, log,
         inherit_tables({"location.table": fds["shards.table"]}, Opening(tmp_path, config, log))
 
 
-def test_connections_of_two_starts_have_other_numbers_and_outlive_an_upgrade(config):
+def test_flow_ids_differ_between_starts_and_survive_upgrade(config):
     assert StreamTables.open(config) is None
     kept = {name: getattr(config, name).model_dump() for name in ("node", "location")}
     config = Config.model_validate({**kept, "listen": {"tcp": [f"127.0.0.1:{free_port()}"]}})
@@ -272,7 +274,7 @@ def test_connections_of_two_starts_have_other_numbers_and_outlive_an_upgrade(con
     assert len({number & 0xFFFF_FFFF for number in numbers}) == 2 * len(streams.flows.tables)
 
 
-def test_calls_of_another_start_have_other_ids(config, log):
+def test_dialog_ids_differ_between_starts(config, log):
     began = int(time.time())
     config = config.model_copy(update={"dialog": DialogSettings(enabled=True, capacity=100)})
     for start in range(2):
@@ -281,8 +283,8 @@ def test_calls_of_another_start_have_other_ids(config, log):
         tables.close(clean=True)
 
 
-def test_after_a_start_calls_are_in_their_profiles(config, log, lines):
-    """But not in what is no profile here, or no longer has values."""
+def test_profiles_are_rebuilt_from_dialogs_at_start(config, log, lines):
+    """Undeclared profiles, and entries that no longer match the profile's kind, are skipped."""
     dialog = {"enabled": True, "capacity": 100, "profiles": ["trunk"], "profiles_no_value": ["all"]}
     config = config.model_copy(update={"dialog": DialogSettings(**dialog)})
     said = [(b"trunk", b"a"), (b"trunk", b""), (b"all", b""), (b"all", b"b"), (b"other", b"c")]
@@ -308,8 +310,9 @@ def test_after_a_start_calls_are_in_their_profiles(config, log, lines):
     ("contents", "groups", "members"),
     [
         ([], 4_096 + 15_000, 30_000),
-        (["dialogs"], 8_192 + 15_000, 40_000),  # each gateway twice: its calls, and their places
-        (["profiles"], 8_192 + 30_000, 40_000),  # and values that only other nodes have calls in
+        # each gateway twice: for its calls and for its channels
+        (["dialogs"], 8_192 + 15_000, 40_000),
+        (["profiles"], 8_192 + 30_000, 40_000),  # plus values that only other nodes have calls in
     ],
 )
 def test_profiles_have_room_for_all_calls(config, log, contents, groups, members):
@@ -317,7 +320,7 @@ def test_profiles_have_room_for_all_calls(config, log, contents, groups, members
     if contents:
         config = config.model_copy(update={"cluster": ClusterSettings.model_validate(peers)})
     dialog = DialogSettings(enabled=True, capacity=5_000, profiles=("caller", "trunk"))
-    for capacity in (5_000, 100):  # fewer, but the calls that there are still have their places
+    for capacity in (5_000, 100):  # a lower capacity, but existing calls keep their slots
         dialog = dialog.model_copy(update={"capacity": capacity})
         tables = open_tables(config.model_copy(update={"dialog": dialog}), log)
         assert groups <= tables.profiles.groups < 2 * groups
@@ -328,7 +331,7 @@ def test_profiles_have_room_for_all_calls(config, log, contents, groups, members
 
 
 @pytest.mark.parametrize(("before", "now"), [(100, 1_000), (1_000, 100)])
-def test_users_and_nonces_get_the_room_that_is_configured_now(config, log, before, now):
+def test_auth_cache_and_nonce_table_follow_configured_size(config, log, before, now):
     kept = {name: getattr(config, name).model_dump() for name in ("node", "location")}
     for room in (before, now):
         storage = {"urls": ["sqlite:///a.db"], "list_bytes": 64 * room}
@@ -339,7 +342,7 @@ def test_users_and_nonces_get_the_room_that_is_configured_now(config, log, befor
         tables.close(clean=True)
 
 
-def test_no_nonce_of_before_a_new_file_can_be_used_again(config, log):
+def test_nonce_older_than_new_table_file_is_rejected(config, log):
     kept = {name: getattr(config, name).model_dump() for name in ("node", "location")}
     given = {"auth": {"enabled": True, "nonces": 100}, "storage": {"urls": ["sqlite:///a.db"]}}
     before_ms = wall_ms() - 1_000
@@ -350,7 +353,7 @@ def test_no_nonce_of_before_a_new_file_can_be_used_again(config, log):
     tables.close(clean=True)
 
 
-def test_each_start_without_files_hashes_in_a_way_that_nobody_can_know(config, log, tmp_path):
+def test_new_table_gets_random_hash_seed(config, log, tmp_path):
     found = set()
     for _ in range(3):
         tables = open_tables(config, log)
@@ -360,7 +363,7 @@ def test_each_start_without_files_hashes_in_a_way_that_nobody_can_know(config, l
     assert len(found) > 1
 
 
-def test_an_untrusted_file_is_put_aside(config, log, lines, tmp_path):
+def test_corrupt_table_file_is_renamed(config, log, lines, tmp_path):
     (tmp_path / "location.table").write_bytes(os.urandom(65_536))
     tables = open_tables(config, log)
     assert tables.location.count == 0
@@ -370,7 +373,7 @@ def test_an_untrusted_file_is_put_aside(config, log, lines, tmp_path):
     tables.close(clean=True)
 
 
-def test_a_file_that_the_system_does_not_give_now_stays_where_it_is(config, log, tmp_path):
+def test_file_is_not_renamed_on_temporary_os_error(config, log, tmp_path):
     tables = open_tables(config, log)
     tables.location.commit(b"a@x", 0, record(b"sip:a@b"), 99, 2)
     tables.close(clean=True)
@@ -399,11 +402,11 @@ def test_three_bad_files_are_kept(tmp_path):
     }
 
 
-def test_a_folder_is_taken_once(tmp_path, monkeypatch):
+def test_runtime_directory_is_locked_exclusively(tmp_path, monkeypatch):
     monkeypatch.setattr(module, "LOCK_WAIT_S", 0.02)
     (tmp_path / LOCK).write_text("999999999999\n")
     with (tmp_path / LOCK).open() as asked:
-        fcntl.flock(asked, fcntl.LOCK_SH)  # as somebody else does who only asks
+        fcntl.flock(asked, fcntl.LOCK_SH)  # as a command does that only checks the lock
         assert owner_of(tmp_path) == 0, "that one is gone"
     held = lock_folder(tmp_path)
     assert owner_of(tmp_path) == os.getpid()
@@ -412,7 +415,8 @@ def test_a_folder_is_taken_once(tmp_path, monkeypatch):
     os.ftruncate(held, 0)
     assert owner_of(tmp_path) == 0, "it is about to write its number"
     monkeypatch.setattr(module, "LOCK_WAIT_S", 20.0)
-    monkeypatch.setattr(module.time, "sleep", lambda _: os.close(held))  # its last process ends
+    # the other server's last process exits
+    monkeypatch.setattr(module.time, "sleep", lambda _: os.close(held))
     os.close(lock_folder(tmp_path))
 
 
@@ -425,26 +429,27 @@ def test_a_file_system_without_locks_is_not_taken_for_another_server(tmp_path, m
         lock_folder(tmp_path)
 
 
-def test_a_folder_is_made(tmp_path):
+def test_runtime_directory_is_created_private(tmp_path):
     folder = tmp_path / "a" / "b"
     prepare_folder(folder)
     os.close(lock_folder(folder))
     assert {path.stat().st_mode & 0o007 for path in (folder, folder / LOCK)} == {0}
 
 
-def test_a_folder_that_cannot_be_made(tmp_path):
+def test_uncreatable_runtime_directory_gives_readable_error(tmp_path):
     (tmp_path / "file").touch()
     with pytest.raises(ShmError, match=r"file/var cannot be written to: Not a directory\."):
         prepare_folder(tmp_path / "file" / "var")
     assert owner_of(tmp_path / "file") == 0
 
 
-def test_the_secret(config, tmp_path):
+def test_node_secret_is_generated_stored_and_replaced_if_corrupt(config, tmp_path):
     made = node_secret(config)
     assert len(made) == 32
     assert node_secret(config) == made
     assert (tmp_path / "secret").stat().st_mode & 0o777 == 0o600
-    for kept in (b" " + bytes(31), bytes(31) + b"\n"):  # any bytes, and no text
+    # the secret is binary and must not be stripped
+    for kept in (b" " + bytes(31), bytes(31) + b"\n"):
         (tmp_path / "secret").write_bytes(kept)
         assert node_secret(config) == kept
     for damaged in (b"cut", bytes(33)):
@@ -462,7 +467,7 @@ def test_the_secret(config, tmp_path):
     assert found.isdisjoint({made, node_secret(config)})
 
 
-def test_a_full_disk_names_the_folder(tmp_path):
+def test_full_disk_error_names_directory(tmp_path):
     (tmp_path / ".writable").symlink_to("/dev/full")
     with pytest.raises(ShmError, match=f"^{tmp_path} cannot be written to: No space left"):
         prepare_folder(tmp_path)

@@ -1,4 +1,4 @@
-"""Who acts for a tag: commands, addresses and peers decide, and the page says it at once."""
+"""Tests for sharing tags: commands, virtual IPs and peers decide which node is active."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ ME, OTHER = 1, 2
 
 
 class Kernel:
-    """The addresses of a machine, in the test's hand."""
+    """Fake address watch whose local addresses are set by the test."""
 
     def __init__(self) -> None:
         self.here: set[Any] = set()
@@ -43,7 +43,7 @@ class Kernel:
 
 
 class Node:
-    """The tags of one node, its cluster one of two that hear each other."""
+    """One node's `TagWatch`, on a simulated cluster."""
 
     def __init__(self, number: int, trio: Trio, log: Log, address: str = "") -> None:
         self.trio, self.number, self.log = trio, number, log
@@ -62,7 +62,7 @@ class Node:
         self.start()
 
     def start(self, clusters: dict[int, Cluster] | None = None) -> None:
-        """The clusterer starts, over the page that there is."""
+        """Start the clusterer's tag watch on the existing cluster page."""
         self.location = SimpleNamespace(units=0, capacity=1_000, count=0)
         tables = SimpleNamespace(cluster=self.page, location=self.location, dialogs=self.dialogs)
         child = SimpleNamespace(tables=tables, config=self.config, log=self.log)
@@ -100,24 +100,24 @@ MINE = TagState(epoch=5 << 16 | ME, holder=ME)
     ("tag", "here", "was_here", "decision"),
     [
         (TagState(), False, None, None),
-        (TagState(), True, None, True),  # a fresh start where the address is
+        (TagState(), True, None, True),  # a fresh start on the node that has the address
         (BACKUP_HERE, True, None, True),
-        (BACKUP_HERE, True, False, True),  # it comes
-        (BACKUP_HERE, True, True, None),  # somebody else was given the tag
+        (BACKUP_HERE, True, False, True),  # the address arrives
+        (BACKUP_HERE, True, True, None),  # another node was given the tag
         (BACKUP_HERE, False, True, None),
-        (NOBODY, True, True, True),  # this node was started anew, and nobody acts
+        (NOBODY, True, True, True),  # this node has restarted and no node is active
         (NOBODY, False, False, None),
         (MINE, True, True, None),
         (MINE, True, None, None),
-        (MINE, False, True, False),  # it leaves
-        (MINE, False, None, False),  # it left while no clusterer was there
+        (MINE, False, True, False),  # the address leaves
+        (MINE, False, None, False),  # the address left while no clusterer was running
     ],
 )
 def test_a_tag_follows_its_address(tag, here, was_here, decision):
     assert decide(tag, ME, here, was_here) is decision
 
 
-def test_an_address_that_comes_and_leaves(trio, log, lines, kernel):
+def test_tag_is_activated_and_released_with_its_address(trio, log, lines, kernel):
     node = Node(ME, trio, log, str(VIP))
     node.start({2: Trio(tags=()).clusters[ME], 1: trio.clusters[ME]})
     assert node.watch.fd == kernel.fd
@@ -135,7 +135,7 @@ def test_an_address_that_comes_and_leaves(trio, log, lines, kernel):
     assert [line.split()[1] for line in lines] == ["notice", "warning"]
 
 
-def test_an_address_on_two_nodes_is_told_once(trio, log, lines, kernel):
+def test_address_on_two_nodes_is_logged_once(trio, log, lines, kernel):
     node = Node(ME, trio, log, str(VIP))
     trio.clusters[OTHER].activate("vip", trio.now, trio.wall(OTHER))
     trio.run(500)
@@ -157,7 +157,7 @@ def test_an_address_on_two_nodes_is_told_once(trio, log, lines, kernel):
     assert f"address={VIP} tag=vip node=2" in told
 
 
-def test_nothing_is_decided_while_a_dump_is_under_way(trio, log, kernel):
+def test_no_decision_during_netlink_dump(trio, log, kernel):
     node = Node(ME, trio, log, str(VIP))
     kernel.here.add(VIP)
     node.tick()
@@ -167,7 +167,7 @@ def test_nothing_is_decided_while_a_dump_is_under_way(trio, log, kernel):
     assert node.acts
 
 
-def test_of_two_nodes_the_one_the_address_moved_to_acts(trio, log, monkeypatch):
+def test_node_that_receives_virtual_ip_becomes_active(trio, log, monkeypatch):
     kernels = [Kernel(), Kernel()]
     nodes = []
     for number, each in zip((ME, OTHER), kernels, strict=True):
@@ -214,20 +214,20 @@ def test_a_node_that_stops_hands_its_tags_over(says_so, address, takes_part, log
         for node in nodes.values():
             node.tick()
             assert not (address and node.acts)
-    is_left = says_so and not address  # who is killed comes back, or loses an address
+    is_left = says_so and not address  # a killed node either comes back or loses its address
     assert sum("tag inherited tag=vip node=1" in line for line in lines) == is_left
     assert (nodes[2].acts, nodes[3].acts) == (
         is_left and takes_part,
-        is_left and not takes_part,  # node 2 was taken out for work
+        is_left and not takes_part,  # node 2 was disabled for maintenance
     )
 
 
-def test_each_tag_of_each_cluster_is_seen_to(log, kernel):
+def test_all_tags_of_all_clusters_are_watched(log, kernel):
     names = ("idle", "kept", "near", "vip")
     second = Trio(tags=names)
     node = Node(ME, second, log)
     node.page = ClusterPage.create(None, ME, names, (1, 2))
-    node.page.set_tag(b"kept", WALL << 16 | ME, True)  # by the clusterer before
+    node.page.set_tag(b"kept", WALL << 16 | ME, True)  # set by the previous clusterer
     further = MemberSettings.model_validate({"id": 2, "tags": {"near": {"address": str(VIP)}}})
     settings = node.config.cluster.model_copy(update={"further": (further,)})
     node.config = node.config.model_copy(update={"cluster": settings})
@@ -240,7 +240,7 @@ def test_each_tag_of_each_cluster_is_seen_to(log, kernel):
     assert [name for name in names if node.page.acts(name.encode())] == ["kept", "near", "vip"]
 
 
-def test_a_node_that_cannot_hear_us_is_not_left_to_inherit():
+def test_peer_that_cannot_reach_this_node_is_not_chosen_as_successor():
     trio = Trio(3)
     trio.run(1_000)
     heir, now = trio.clusters[3], trio.now
@@ -251,7 +251,7 @@ def test_a_node_that_cannot_hear_us_is_not_left_to_inherit():
     assert is_heir(heir, 1, now)
 
 
-def test_a_new_clusterer_goes_on_under_the_same_epoch(trio, log, kernel):
+def test_restarted_clusterer_keeps_tag_epoch(trio, log, kernel):
     node = Node(ME, trio, log, str(VIP))
     kernel.here.add(VIP)
     node.tick()
@@ -266,7 +266,7 @@ def test_a_new_clusterer_goes_on_under_the_same_epoch(trio, log, kernel):
     assert node.acts
 
 
-def test_a_tag_is_let_go_even_while_nobody_knows_who_the_others_are(trio, log, lines, kernel):
+def test_tag_is_released_even_while_node_list_is_unknown(trio, log, lines, kernel):
     node = Node(ME, trio, log, str(VIP))
     kernel.here.add(VIP)
     node.tick()
@@ -274,7 +274,7 @@ def test_a_tag_is_let_go_even_while_nobody_knows_who_the_others_are(trio, log, l
     tags = node.config.cluster.tags
     settings = node.config.cluster.model_copy(update={"tags": {"first": tags["vip"], **tags}})
     node.config = node.config.model_copy(update={"cluster": settings})
-    node.start({})  # the database is away
+    node.start({})  # the database is unreachable
     node.tick()
     assert node.acts
     kernel.here.clear()
@@ -291,7 +291,7 @@ def test_a_tag_is_let_go_even_while_nobody_knows_who_the_others_are(trio, log, l
 
 
 @pytest.mark.parametrize("holder", [ME, OTHER, 0])
-def test_a_new_clusterer_leaves_a_tag_without_an_address_to_who_has_it(holder, trio, log):
+def test_restarted_clusterer_keeps_holder_of_tag_without_address(holder, trio, log):
     node = Node(ME, trio, log)
     epoch = trio.clusters[holder or ME].activate("vip", trio.now, WALL + trio.now)
     if not holder:
@@ -300,14 +300,14 @@ def test_a_new_clusterer_leaves_a_tag_without_an_address_to_who_has_it(holder, t
     node.tick()
     trio.boot(ME)
     node.start()
-    for _ in range(2):  # before it has heard anybody, and after
+    for _ in range(2):  # before and after it has received frames from its peer
         node.tick()
         assert (node.acts, node.page.epoch(b"vip")) == (holder == ME, epoch)
         assert trio.clusters[ME].tags.get("vip").holder == holder
         trio.run(3_000)
 
 
-def test_a_node_that_was_started_anew_is_in_backup(trio, log):
+def test_restarted_node_is_backup(trio, log):
     node = Node(ME, trio, log)
     trio.clusters[ME].activate("vip", trio.now, WALL + trio.now)
     trio.run(1_000)
@@ -320,7 +320,7 @@ def test_a_node_that_was_started_anew_is_in_backup(trio, log):
     assert trio.clusters[OTHER].tags.get("vip").holder == 0
 
 
-def test_the_page_says_what_is_old_and_whether_we_are_synced(trio, log):
+def test_cluster_page_has_expiry_horizon_and_synced_state(trio, log):
     node = Node(ME, trio, log)
     cluster = trio.clusters[ME]
     cluster.settings = replace(cluster.settings, tables=(), later=(1, 3))
@@ -344,14 +344,14 @@ def test_the_page_says_what_is_old_and_whether_we_are_synced(trio, log):
 
 
 @pytest.mark.parametrize("is_first", [True, False])
-def test_of_two_clusters_the_one_that_needs_more_says_what_is_old(is_first, trio, log):
+def test_more_conservative_cluster_sets_expiry_horizon(is_first, trio, log):
     younger = Trio(2, tags=(), pace=Pace(tombstone_least_s=3_000))
     younger.skew_ms[OTHER] = 9_000
     trio.run(20_000, 50), younger.run(3_000)
     node = Node(ME, trio, log)
     both = [trio, younger] if is_first else [younger, trio]
     node.start({number: each.clusters[ME] for number, each in enumerate(both, 1)})
-    node.clusters[3] = of_counts = Trio(2, tags=()).clusters[ME]  # which needs no tombstone
+    node.clusters[3] = of_counts = Trio(2, tags=()).clusters[ME]  # this cluster needs no tombstones
     of_counts.settings = replace(of_counts.settings, tables=(), later=())
     node.tick()
     old, new = (each.clusters[ME].replication for each in (trio, younger))
@@ -367,7 +367,7 @@ def test_of_two_clusters_the_one_that_needs_more_says_what_is_old(is_first, trio
     assert (old.crowded, new.crowded) == (True, True)
 
 
-def test_a_crowded_table_lets_removals_go_when_every_node_has_them(trio, log):
+def test_crowded_table_drops_tombstones_once_all_nodes_have_them(trio, log):
     node = Node(ME, trio, log)
     cluster = trio.clusters[ME]
     trio.run(20_000, 50)
@@ -383,7 +383,7 @@ def test_a_crowded_table_lets_removals_go_when_every_node_has_them(trio, log):
     assert node.page.horizon()[2] < node.page.settled()
 
 
-def test_calls_are_named_as_every_node_in_reach_knows_them(log):
+def test_dialog_id_format_is_one_that_all_reachable_nodes_support(log):
     trio = Trio(3)
     trio.run(1_000)
     node = Node(ME, trio, log)
@@ -397,7 +397,7 @@ def test_calls_are_named_as_every_node_in_reach_knows_them(log):
     assert sizes == [4_096, 0, 4_096]
 
 
-def test_tags_are_looked_at_often_while_one_may_have_to_be_taken_over(trio, log, kernel):
+def test_tags_are_polled_often_while_takeover_may_be_needed(trio, log, kernel):
     node = Node(ME, trio, log, str(VIP))
     assert not node.watch.are_settled, "nobody has looked"
     node.tick()
@@ -421,7 +421,7 @@ def test_tags_are_looked_at_often_while_one_may_have_to_be_taken_over(trio, log,
     assert not node.watch.are_settled, "who acts is out of reach"
 
 
-def test_without_netlink_the_other_tags_go_on(trio, log, lines, monkeypatch):
+def test_tag_watch_keeps_running_without_netlink(trio, log, lines, monkeypatch):
     def refused() -> None:
         raise OSError(97, "Address family not supported by protocol")
 

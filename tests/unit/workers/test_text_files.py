@@ -1,4 +1,4 @@
-"""Lines of keys in TOML texts."""
+"""Tests for finding the line of a key in TOML text, and for file encodings."""
 
 import pytest
 from hypothesis import given
@@ -50,7 +50,7 @@ def test_finds_the_line_of_each_key_and_is_not_fooled_by_text_in_values():
     assert found == f"{first} b.c:15 b.c.o:16 b.c.q:17 {last} {third}"
 
 
-def test_falls_back_to_what_is_around():
+def test_unknown_key_falls_back_to_enclosing_key():
     assert line_of(find_lines(TEXT), ("a", "x", "0")) == 3
     assert line_of(find_lines(TEXT), ("a", "missing")) == 2
     assert line_of(find_lines(TEXT), ("nowhere", "x")) is None
@@ -62,32 +62,32 @@ def test_takes_any_text(text):
     assert all(1 <= number <= len(text.splitlines()) for number in lines.values())
 
 
-# -- Files that people write beside the configuration are read however an editor saved them -------
+# -- Files referenced by the configuration are read in any common encoding ------------------------
 
 
 saved_as = pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
 
 
 @saved_as
-def test_a_database_url(tmp_path, encoding):
+def test_database_url_file_is_read_in_any_encoding(tmp_path, encoding):
     (tmp_path / "url").write_text("mysql://ü:p@h/db\r\n", encoding)
     assert read_url("file:url", tmp_path) == "mysql+mysqldb://ü:p@h/db"
 
 
 @saved_as
-def test_a_policy(tmp_path, encoding):
+def test_policy_is_read_in_any_encoding(tmp_path, encoding):
     script = tmp_path / "routing.py"
     script.write_text("town = 'Zürich'\r\nasync def on_request(request): pass\r\n", encoding)
     assert load_policy(script).namespace["town"] == "Zürich"
 
 
-def test_a_policy_that_is_no_text(tmp_path):
+def test_binary_policy_file_is_rejected(tmp_path):
     (script := tmp_path / "routing.py").write_bytes(b"a\0b\0c")
     with pytest.raises(ConfigError, match=r"routing.py:1: the routing script is no valid Python"):
         load_policy(script)
 
 
-def test_a_policy_that_names_its_code_page(tmp_path):
+def test_policy_with_coding_declaration_is_decoded(tmp_path):
     script = tmp_path / "routing.py"
     text = "# coding: latin-1\ntown = 'Zürich'\nasync def on_request(request): pass\n"
     script.write_text(text, "latin-1")
@@ -95,7 +95,7 @@ def test_a_policy_that_names_its_code_page(tmp_path):
 
 
 @saved_as
-def test_a_secret_key(tmp_path, encoding):
+def test_secret_key_is_read_in_any_encoding(tmp_path, encoding):
     file = tmp_path / "cluster.key"
     keys.generate(file)
     key = file.read_text()

@@ -1,4 +1,4 @@
-"""Phones that come back by a ticket, to another process or after a reload."""
+"""Tests for TLS session resumption by ticket across processes and reloads."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def phone_context() -> ssl.SSLContext:
 def meet(
     server: ssl.SSLContext, phone: ssl.SSLContext, session: ssl.SSLSession | None = None
 ) -> ssl.SSLObject:
-    """Both ends of a connection in memory; the phone's."""
+    """Run a TLS handshake in memory and return the phone's end."""
     there, back = ssl.MemoryBIO(), ssl.MemoryBIO()
     ends = [
         phone.wrap_bio(back, there, session=session),
@@ -55,8 +55,8 @@ def meet(
     return ends[0]
 
 
-def test_a_ticket_holds_wherever_the_key_does(folder):
-    """But who has to show a certificate shows it again."""
+def test_session_resumes_on_any_context_with_same_ticket_key(folder):
+    """Sessions are not resumed when the server requests client certificates."""
     key, phone, reused = os.urandom(TICKET_KEY_BYTES), phone_context(), []
     for asks in (ssl.CERT_NONE, ssl.CERT_OPTIONAL):
         session = meet(server_context(folder, key, asks), phone).session

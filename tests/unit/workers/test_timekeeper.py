@@ -1,4 +1,4 @@
-"""The expiry sweep."""
+"""Tests for the timekeeper: expiry sweep, alarms and load measurement."""
 
 from __future__ import annotations
 
@@ -66,7 +66,7 @@ def put(child: Child, key: bytes, *expires: int) -> None:
     child.tables.location.commit(key, 0, encode(bindings), earliest, len(bindings))
 
 
-def test_what_is_due_goes_and_the_rest_stays(child):
+def test_sweep_removes_only_expired_bindings(child):
     put(child, b"gone@x", NOW - 1, NOW)
     put(child, b"half@x", NOW - 1, NOW + 60)
     put(child, b"live@x", NOW + 60)
@@ -78,7 +78,7 @@ def test_what_is_due_goes_and_the_rest_stays(child):
     assert child.tables.slots.total(counters.USRLOC_LOCATION_EXPIRES) == 3
 
 
-def test_a_large_sweep_gives_signs_of_life(child, pauses, monkeypatch):
+def test_large_sweep_sends_heartbeats(child, pauses, monkeypatch):
     for number in range(900):
         put(child, b"u%d@x" % number, NOW - 1)
     monkeypatch.setattr("workers.timekeeper.sweep_schedule.BUCKETS", 16)
@@ -92,7 +92,7 @@ def test_a_large_sweep_gives_signs_of_life(child, pauses, monkeypatch):
     assert child.tables.slots.row(child.slot).heartbeat > 0
 
 
-def test_turns_sweep_once_a_second(child):
+def test_sweep_runs_once_a_second(child):
     sweeper = Sweeper(child)
     put(child, b"a@x", NOW)
     sweeper.tick(10.0, NOW - 1)
@@ -126,8 +126,8 @@ def a_gateway(child: Child, now_ms: int) -> None:
         (lambda child, now_ms: child.tables.pipes.check(b"busy", 100, NETWORK, now_ms), True),
     ],
 )
-def test_a_turn_comes_each_second_or_more_often(child, monkeypatch, reason, is_often):
-    """And it knows seconds from milliseconds."""
+def test_loop_runs_each_second_or_more_often_when_needed(child, monkeypatch, reason, is_often):
+    """The test also checks that seconds and milliseconds are not confused."""
     turns: list[Callable[[float, int], int]] = []
     monkeypatch.setattr(process, "take_turns", lambda _, turn: turns.append(turn) or 0)
     now = time.monotonic() + 600
@@ -147,9 +147,9 @@ def test_a_turn_comes_each_second_or_more_often(child, monkeypatch, reason, is_o
     assert kinds == [EventKind.GATEWAY_DOWN] * (reason is a_gateway) + [EventKind.EXPIRED]
 
 
-def test_what_is_full_is_said_once_a_minute_for_the_whole_node(child, lines):
+def test_full_table_is_logged_once_a_minute_per_node(child, lines):
     workers = [child.tables.slots.counters(row) for row in (3, 4)]
-    workers[0].add(counters.TABLE_FULL, 7)  # before this timekeeper came
+    workers[0].add(counters.TABLE_FULL, 7)  # before this timekeeper started
     alarms = Alarms(child)
     alarms.tick(10.0)
     assert lines == []
@@ -167,7 +167,7 @@ def test_what_is_full_is_said_once_a_minute_for_the_whole_node(child, lines):
     assert len(lines) == 2
 
 
-def test_alarms_outlive_a_reset(child, lines):
+def test_alarms_survive_statistics_reset(child, lines):
     worker, alarms = child.tables.slots.counters(3), Alarms(child)
     worker.add(counters.INBOX_FULL, 9)
     alarms.tick(10.0)
@@ -178,7 +178,7 @@ def test_alarms_outlive_a_reset(child, lines):
     assert [line.rpartition(" ")[2].strip() for line in lines] == ["lost=9", "lost=12"]
 
 
-def test_each_bound_has_its_line(child, lines):
+def test_each_exceeded_limit_has_its_log_line(child, lines):
     worker, alarms = child.tables.slots.counters(3), Alarms(child)
     said = {
         counters.TRANSACTIONS_REFUSED: "too many transactions refused=1",
@@ -194,7 +194,7 @@ def test_each_bound_has_its_line(child, lines):
     assert [text in line for text, line in zip(said.values(), lines, strict=True)] == [True] * 6
 
 
-def test_others_phones_and_tombstones_stay_as_long_as_the_clusterer_says(child, monkeypatch):
+def test_peer_bindings_and_tombstones_follow_cluster_horizon(child, monkeypatch):
     monkeypatch.setattr(Config, "replicates", lambda self, content: content == "location")
     page = ClusterPage.create(None, 7, [], [1], 5)
     child.tables.cluster = page
@@ -215,13 +215,13 @@ def test_others_phones_and_tombstones_stay_as_long_as_the_clusterer_says(child, 
     assert child.tables.location.count == 0
 
 
-def test_phones_that_no_other_node_holds_go_on_the_second(child):
+def test_unreplicated_bindings_expire_without_grace_period(child):
     child.tables.cluster = ClusterPage.create(None, 7, [], [1], 5)
     put(child, b"gone@x", NOW)
     assert Sweeper(child).sweep(NOW) == 1
 
 
-def test_with_a_tag_its_active_node_lets_all_phones_go_on_the_second(child, monkeypatch):
+def test_active_tag_holder_expires_all_bindings_without_grace_period(child, monkeypatch):
     monkeypatch.setattr(Config, "replicates", lambda self, content: True)
     page = child.tables.cluster = ClusterPage.create(None, 7, ["vip"], [1], 5)
     location = child.config.location.model_copy(update={"sharing_tag": "vip"})
@@ -252,10 +252,8 @@ def test_a_tombstone_stays_until_the_database_and_every_node_have_it(child, monk
 
 
 @pytest.mark.parametrize("shared", [TABLES, DESTINATIONS])
-def test_what_was_removed_is_forgotten_once_every_node_knows_it(
-    child, tmp_path, monkeypatch, shared
-):
-    """Else a node that was away would bring it back."""
+def test_tombstone_is_removed_once_every_node_has_it(child, tmp_path, monkeypatch, shared):
+    """Otherwise a node that was offline would restore the entry."""
     monkeypatch.setattr(Config, "replicates", lambda self, content: content == shared)
     records = ScriptRecords.create(str(tmp_path / "a.table"), 100, seed=7)
     child.tables.scripts = {"a": records}
@@ -282,8 +280,8 @@ def test_what_was_removed_is_forgotten_once_every_node_knows_it(
     assert child.tables.slots.total(counters.LOCK_TIMEOUTS) == 1
 
 
-def test_phones_that_have_left_make_room_for_others(child, lines, monkeypatch, pauses):
-    """A quarter of the table is theirs, whichever nodes have yet to hear of them."""
+def test_tombstones_are_evicted_to_make_space_for_bindings(child, lines, monkeypatch, pauses):
+    """Tombstones may fill a quarter of the table, even if some nodes have not received them."""
     monkeypatch.setattr(Config, "replicates", lambda self, content: True)
     child.tables.cluster = ClusterPage.create(None, 7, [], [1], 5)
     for number in range(9):
@@ -306,7 +304,7 @@ def test_phones_that_have_left_make_room_for_others(child, lines, monkeypatch, p
     assert len(pauses) > 1, "all of them, in stretches"
 
 
-def test_what_a_policy_has_kept_stays_while_other_nodes_may_renew_it(child, tmp_path, pauses):
+def test_policy_entry_is_kept_while_peers_may_renew_it(child, tmp_path, pauses):
     records = ScriptRecords.create(str(tmp_path / "a.table"), 100, seed=7)
     empty = ScriptRecords.create(str(tmp_path / "b.table"), 100, seed=7)
     child.tables.scripts, left = {"b": empty, "a": records}, []
@@ -320,7 +318,7 @@ def test_what_a_policy_has_kept_stays_while_other_nodes_may_renew_it(child, tmp_
     assert (left, len(pauses)) == ([1, 0], 4)
 
 
-def test_a_phone_that_somebody_else_writes_is_counted_and_found_again(child, monkeypatch):
+def test_locked_binding_is_counted_and_expired_in_next_sweep(child, monkeypatch):
     put(child, b"gone@x", NOW - 1)
     sweeper = Sweeper(child)
 
@@ -335,7 +333,7 @@ def test_a_phone_that_somebody_else_writes_is_counted_and_found_again(child, mon
     assert sweeper.sweep(NOW) == 1
 
 
-# -- The machine's load and the receive queues, as the timekeeper reads them ----------------------
+# -- System load and socket receive queues --------------------------------------------------------
 
 
 STAT = "cpu  100 5 20 800 50 1 2 3 7 9\ncpu0 1 1 1 1\n"
@@ -347,7 +345,7 @@ UDP = """   sl  local_address rem_address   st tx_queue rx_queue tr tm->when ret
 """
 
 
-def test_ticks():
+def test_cpu_ticks_are_parsed_from_proc_stat():
     assert ticks_of(STAT) == Ticks(131, 981)
     assert ticks_of("") == ticks_of("cpu 1 2 3 4") == Ticks(0, 0)
 
@@ -367,7 +365,7 @@ def test_queues_are_found_by_the_address_they_are_bound_to():
     assert read_text(Path("/proc/nothing")) == "", "as on a machine without IPv6"
 
 
-def test_what_waits_in_a_real_socket_is_seen(child):
+def test_network_pipe_sees_queue_of_real_socket(child):
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as receiver:
         receiver.bind(("127.0.0.1", 0))
         listen = ListenSettings(udp=(Endpoint("127.0.0.1", receiver.getsockname()[1]),))
@@ -378,14 +376,14 @@ def test_what_waits_in_a_real_socket_is_seen(child):
         assert pipes.check(b"busy", 100, NETWORK, 10_000) == ADMITTED
         with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sender:
             sender.sendto(bytes(1_000), receiver.getsockname())
-        gauge.tick(11.0)  # the first look that finds such a pipe
+        gauge.tick(11.0)  # the first tick that finds a NETWORK pipe
         assert pipes.check(b"busy", 100, NETWORK, 11_000) == REFUSED
         receiver.recv(2_000)
         gauge.tick(11.2)
         assert pipes.check(b"busy", 100, NETWORK, 11_200) == ADMITTED
 
 
-def test_what_waits_by_both_families_counts_together(child, tmp_path, monkeypatch):
+def test_ipv4_and_ipv6_queues_are_summed(child, tmp_path, monkeypatch):
     (queues := tmp_path / "udp").write_text(UDP)
     monkeypatch.setattr("workers.timekeeper.load.QUEUES", (queues, queues))
     listen = ListenSettings(udp=(Endpoint("127.0.0.3", 5060), Endpoint("127.0.0.2", 5060)))
@@ -405,13 +403,13 @@ def test_feedback_pipes_get_their_drop_rate(child):
         gauge.feed_back(0.6, 10_000)
     rates = {pipe.name: pipe.drop_rate for pipe in pipe_view.listing(pipes, 10_000)}
     assert rates == {b"calm": 0, b"strict": 500, b"other": 0}
-    LoadGauge(child).feed_back(0.6, 11_000)  # after the death of the timekeeper
+    LoadGauge(child).feed_back(0.6, 11_000)  # as after a timekeeper restart
     dump = pipe_view.dump(pipes, b"strict", 11_000)
     assert dump.pipe.drop_rate == 750
 
 
-def test_the_load_is_that_of_a_second(child, tmp_path, monkeypatch):
-    """Feedback takes one step in it, though queues are looked at more often."""
+def test_load_is_measured_per_second(child, tmp_path, monkeypatch):
+    """The feedback controller takes one step per second, although queues are polled more often."""
     steps: list[tuple[int, float]] = []
     monkeypatch.setattr("workers.timekeeper.load.STAT", stat := tmp_path / "stat")
 
@@ -422,7 +420,7 @@ def test_the_load_is_that_of_a_second(child, tmp_path, monkeypatch):
     gauge = Noting(child)
     child.tables.pipes.check(b"calm", 90, FEEDBACK, 10_000)
     for tenth in range(100, 131, 2):
-        busy = max(0, tenth - 116)  # from then on
+        busy = max(0, tenth - 116)  # busy from 11.6 s on
         stat.write_text(f"cpu {busy} 0 0 {tenth - busy} 0")
         gauge.tick(tenth / 10)
     assert steps == [(10_000, 0.0), (11_000, 0.0), (12_000, 0.4), (13_000, 1.0)]
@@ -430,9 +428,7 @@ def test_the_load_is_that_of_a_second(child, tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize("is_followed", [False, True])
-def test_calls_that_begin_are_looked_for_in_each_turn_and_all_else_each_second(
-    child, monkeypatch, is_followed
-):
+def test_new_calls_are_polled_each_iteration_and_rest_each_second(child, monkeypatch, is_followed):
     def turns(_: Child, turn: Callable[[float, int], int]) -> list[int]:
         return [turn(clock[0], NOW * 1_000) for clock[0] in (100.5, 101.0, 101.75, 102.0)]
 
@@ -458,17 +454,17 @@ def test_unused_pipes_expire(child):
     assert pipes.count == 0
 
 
-# -- How busy processes are, as the timekeeper finds it -------------------------------------------
+# -- Per-process CPU load -------------------------------------------------------------------------
 
 
-def test_the_processor_time_of_a_process():
+def test_cpu_time_of_process_is_read():
     while processor_time(os.getpid()) == 0:
-        pass  # until it has worked for a hundredth of a second
+        pass  # until it has used one clock tick
     assert processor_time(os.getppid()) > 0
-    assert processor_time(2**23) == 0  # larger than any
+    assert processor_time(2**23) == 0  # larger than any PID
 
 
-def test_shares_of_workers_and_of_all(child):
+def test_cpu_load_of_workers_and_of_all_processes(child):
     slots = child.tables.slots
     for each in slots.live():
         slots.release(each.row)
@@ -496,11 +492,11 @@ def test_shares_of_workers_and_of_all(child):
         load.tick(float(second))
     assert found()[:3] == [0, 0, round(60 / 69)]
     slots.release(16)
-    slots.claim(16, 1_004, "udp worker 1", 0)  # in the place of a dead one: it counts from now on
+    slots.claim(16, 1_004, "udp worker 1", 0)  # replaces a dead worker and counts from now on
     used[1_004] = 1_000
     load.tick(80.0)
     assert found()[0] == 0
-    used[1_002] = 0  # it is gone, and its row is not yet
+    used[1_002] = 0  # the process has exited, but its row remains
     load.tick(81.0)
     assert found() == [0, 0, 1, 0]
     used[1_003] += 7_200_000_000
@@ -513,7 +509,7 @@ def test_shares_of_workers_and_of_all(child):
     assert found()[::3] == [0, 25], "while there is no worker"
 
 
-def test_the_most_that_was_in_use_stays(child):
+def test_peak_memory_usage_is_retained(child):
     load, most, found = ProcessLoad(child), child.tables.slots.counters(child.slot), []
     for second, before in enumerate((0, 1 << 40), 10):
         most.set(counters.SHMEM_MAX_USED_SIZE, before)
@@ -522,10 +518,10 @@ def test_the_most_that_was_in_use_stays(child):
     assert found == [child.tables.location.used_bytes, 1 << 40]
 
 
-# -- When memory goes back to the system ----------------------------------------------------------
+# -- Returning memory to the system ---------------------------------------------------------------
 
 
-def test_memory_goes_back_once_after_each_flood():
+def test_memory_is_trimmed_once_after_each_flood():
     trims: list[int] = []
 
     def trim(pad: int) -> int:

@@ -1,4 +1,4 @@
-"""Copies on their way from a worker to a collector."""
+"""Tests for SIP tracing: copying messages from a worker to a HEP collector or the status page."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def tap_of(child, ring: Inbox) -> Tap:
     return Tap(ring, selection, (SERVER.sockaddr,), child.tables.slots.counters(3))
 
 
-def test_what_was_received_and_sent_is_copied_in_its_order(child):
+def test_received_and_sent_messages_are_copied_in_order(child):
     ring = child.tables.traced
     tap = tap_of(child, ring)
     phone = PHONE.sockaddr
@@ -55,7 +55,7 @@ def test_what_was_received_and_sent_is_copied_in_its_order(child):
             (0, phone, MOMENT_NS, b"\r\n\r\n"),
             (0, phone, MOMENT_NS, b"ACK" + BYE[3:]),
             (0, phone, MOMENT_NS, b""),
-            (0, phone, 0, BYE),  # another worker has had it
+            (0, phone, 0, BYE),  # another worker has already seen it
             (INTERNAL_LISTENER, b"", MOMENT_NS, b"BYE"),
         ]
     )
@@ -65,13 +65,13 @@ def test_what_was_received_and_sent_is_copied_in_its_order(child):
     assert [(wanted, way) for wanted, way, _, _ in copies] == ways
     times = [moment for _, _, moment, _ in copies]
     assert times[:2] == [MOMENT_NS, MOMENT_NS + 1_000]
-    tap.received([(0, phone, times[2] - 500, BYE)])  # an answer that was here before it was asked
+    tap.received([(0, phone, times[2] - 500, BYE)])  # a response timestamped before its request
     assert ring.pop(1)[0][2] == times[2] + 1_000
-    tap.received([(0, phone, times[2] - 10**9, BYE)])  # by a clock that was set back
+    tap.received([(0, phone, times[2] - 10**9, BYE)])  # after the clock was set back
     assert ring.pop(1)[0][2] == times[2] - 10**9
 
 
-def test_what_no_trace_wants_hides_nothing_behind_it(child):
+def test_unmatched_message_does_not_hide_later_ones_in_batch(child):
     ring, traffic = child.tables.traced, Traffic(child.tables.slots.counters(3))
     selection = Selection([Trace(2, "one", PAGE, caller="alice")])
     traffic.tap = Tap(ring, selection, (PHONE.sockaddr, SERVER.sockaddr), traffic.counters)
@@ -83,7 +83,7 @@ def test_what_no_trace_wants_hides_nothing_behind_it(child):
     assert [(each[1], each[3]) for each in ring.pop(9)] == [(way, wanted)] * 2
 
 
-def test_a_full_ring_costs_copies_and_no_time(child):
+def test_full_ring_drops_copies_without_blocking(child):
     tap = tap_of(child, Inbox.create(None, 4_096))
     tap.received([(0, PHONE.sockaddr, MOMENT_NS, BYE * 20)] * 10)
     dropped = tap.counters.get(TRACE_DROPS)
@@ -94,8 +94,8 @@ def test_a_full_ring_costs_copies_and_no_time(child):
     assert tap.counters.get(TRACE_DROPS) == dropped + 10
 
 
-def test_a_worker_copies_what_is_traced_by_now(child):
-    """Also the rest of a call of which a message was wanted before there was another trace."""
+def test_worker_follows_current_traces(child):
+    """A call that matched earlier is still traced after another trace is added."""
     traces, seen = child.tables.traces, []
     worker: Any = SimpleNamespace(internal_messages={})
     traffic = Traffic(child.tables.slots.counters(3))
@@ -115,7 +115,7 @@ def test_a_worker_copies_what_is_traced_by_now(child):
     traces.write(encode([all_of_it]))
     v6 = address_of(b"2001:db8::1", 5060)
     for listener, shown in ((SERVER, SERVER), (v6, v6), (address_by(SERVER, TLS), SERVER)):
-        worker.identity = SimpleNamespace(listeners=[PHONE, listener])  # as a reload makes it
+        worker.identity = SimpleNamespace(listeners=[PHONE, listener])  # as after a reload
         follower.look()
         tap = traffic.tap
         follower.look()
@@ -126,12 +126,12 @@ def test_a_worker_copies_what_is_traced_by_now(child):
 
 
 class World:
-    """A tracer, and what it is ordered."""
+    """Tracer with helpers to send it commands."""
 
     def __init__(self, child) -> None:
         self.child = child
         self.tracer = Tracer(child)
-        self.now = time.monotonic()  # of the turn in which an order is obeyed
+        self.now = time.monotonic()  # time of the iteration in which a command is processed
 
     def __enter__(self) -> Self:
         return self
@@ -147,7 +147,7 @@ class World:
         return decode(self.child.tables.traces.read())
 
     def tap(self, own: Address) -> Tap:
-        """A worker that copies what is traced now."""
+        """Return a worker's tap for the current traces."""
         traces, counters = decode(self.child.tables.traces.read()), self.child.tables.slots
         ring = self.child.tables.traced
         return Tap(ring, Selection(traces), (own.sockaddr,), counters.counters(3))
@@ -168,7 +168,8 @@ def test_traces_begin_and_end(child, lines, where):
             found = world.begin(f"more {number}", where)
         assert len(found) == bounds.TRACES
         assert len(world.order(b'{"end":"one"}')) == bounds.TRACES - 1
-        with World(child) as successor:  # goes on with what has no connection
+        # a restarted tracer continues the traces that need no connection
+        with World(child) as successor:
             assert decode(child.tables.traces.read()) == found[1:]
             successor.tracer.turn(0.0, 2_000_000)
         assert decode(child.tables.traces.read()) == []
@@ -183,7 +184,7 @@ def test_traces_begin_and_end(child, lines, where):
         (address_of(b"2001:db8::1", 5060), address_of(b"2001:db8::2", 5062), 17),
     ],
 )
-def test_a_copy_says_who_sent_what_to_whom_but_no_password(child, own, phone, protocol):
+def test_copy_has_source_and_destination_but_no_credentials(child, own, phone, protocol):
     login = BYE.replace(b"\r\n\r\n", b"\r\nAuthorization: Digest a\r\n\r\n")
     ends = [phone.hostport, own.hostport]
     child.config = with_one(child.config, "node", "id", 12)
@@ -205,8 +206,8 @@ def test_a_copy_says_who_sent_what_to_whom_but_no_password(child, own, phone, pr
     assert child.tables.slots.counters(child.slot).get(TRACED) == 2
 
 
-def test_the_trace_of_the_configuration_has_no_end(child):
-    """And what nobody takes is counted."""
+def test_configured_trace_never_expires(child):
+    """Copies that no collector receives are counted."""
     with World(child) as world:
         world.begin("for ever", f"udp:127.0.0.1:{free_port()}", ends_at=0)
         world.tap(SERVER).received([(0, PHONE.sockaddr, MOMENT_NS, BYE)] * 3)
@@ -231,7 +232,7 @@ def test_traced_messages_are_kept_as_long_as_the_history(child, hours, kept):
     assert found == kept
 
 
-def test_who_keeps_no_history_any_more_keeps_no_messages(child):
+def test_disabling_history_stops_storing_traced_messages(child):
     memory, path = TraceMemory(child), child.config.node.runtime_dir / MESSAGES
     for turn, (hours, is_kept) in enumerate(((24, True), (0, False), (24, True))):
         child.config = with_one(child.config, "control", "history_hours", hours)
@@ -242,8 +243,8 @@ def test_who_keeps_no_history_any_more_keeps_no_messages(child):
 
 
 @pytest.mark.parametrize(("is_held", "kept", "told"), [(True, [0, 0, 1], 2), (False, [1, 1, 1], 1)])
-def test_a_file_of_messages_that_cannot_be_had_is_tried_again(child, lines, is_held, kept, told):
-    """A tracer before us may still have it; one that is damaged is thrown away."""
+def test_unavailable_message_file_is_retried(child, lines, is_held, kept, told):
+    """A previous tracer may still hold the file; a corrupt file is discarded."""
     path, found = child.config.node.runtime_dir / MESSAGES, []
     KeptMessages.create(str(path), 0).close()
     before = KeptMessages.own(str(path))
@@ -258,7 +259,7 @@ def test_a_file_of_messages_that_cannot_be_had_is_tried_again(child, lines, is_h
     assert (found, sum(f'not kept reason="{path}' in line for line in lines)) == (kept, told)
 
 
-def test_a_reload_sends_everything_elsewhere(child):
+def test_reload_changes_collector_of_configured_trace(child):
     def traced() -> list[tuple[str, str]]:
         return [(each.name, each.collector) for each in decode(child.tables.traces.read())]
 
@@ -287,21 +288,21 @@ def test_a_reload_sends_everything_elsewhere(child):
         ([b"false"], True, True),
     ],
 )
-def test_what_is_switched_off_stays_so_when_the_tracer_dies(child, orders, reloads, is_on):
-    """Unless there was a reload while there was no tracer."""
+def test_disabled_trace_stays_disabled_after_tracer_crash(child, orders, reloads, is_on):
+    """A reload while no tracer is running enables it again."""
     child.config = with_one(child.config, "trace", "hep", "udp:127.0.0.1:9")
     with World(child) as world:
         for order in orders:
             world.order(b'{"on":%b}' % order)
     child.board.offer(), child.board.settle(holds=reloads)
     for _ in range(2):
-        RevisionFollower(child.board, child.slot)  # as each process begins
+        RevisionFollower(child.board, child.slot)  # as at the start of every process
         with World(child):
             assert len(decode(child.tables.traces.read())) == is_on
 
 
 @pytest.mark.parametrize("is_asked_for", [True, False])
-def test_a_collector_sees_the_end_of_its_trace(child, is_asked_for):
+def test_collector_connection_is_closed_when_trace_ends(child, is_asked_for):
     with socket.create_server(("127.0.0.1", 0)) as listener:
         url = f"tcp:127.0.0.1:{listener.getsockname()[1]}"
         child.config = with_one(child.config, "trace", "hep", None if is_asked_for else url)
@@ -326,7 +327,7 @@ def test_a_new_trace_gets_no_messages_of_one_that_has_just_ended(child):
     assert World(child).begin("of a successor", PAGE)[2].number == 5
 
 
-def test_a_copy_goes_to_those_that_want_it_and_is_forgotten_in_time(child, lines):
+def test_copy_goes_to_matching_traces_and_expires(child, lines):
     way, path = SERVER.sockaddr + PHONE.sockaddr, child.config.node.runtime_dir / MESSAGES
     with socket.create_server(("127.0.0.1", 0)) as listener, World(child) as world:
         there = f"tcp:127.0.0.1:{listener.getsockname()[1]}"
@@ -336,7 +337,7 @@ def test_a_copy_goes_to_those_that_want_it_and_is_forgotten_in_time(child, lines
             child.tables.traced.push(1 << bit, way, 1_000_000_000_000, BYE)
         with listener.accept()[0] as two:
             world.order(b'{"end":"someone"}')
-            with World(child):  # its successor has no such connection
+            with World(child):  # a restarted tracer does not have this connection
                 assert [each.name for each in decode(child.tables.traces.read())] == ["one"]
             world.order(b'{"end":"two"}')
             assert 'trace ended name=two reason="asked to"' in lines[-1]
@@ -347,7 +348,7 @@ def test_a_copy_goes_to_those_that_want_it_and_is_forgotten_in_time(child, lines
         assert wait_ms == IDLE_MS
 
 
-def test_a_collector_that_does_not_read_costs_a_bound(child):
+def test_buffer_for_stalled_collector_is_limited(child):
     with socket.create_server(("127.0.0.1", 0)) as listener:
         collector = collector_of(Trace(0, "hep", f"tcp:127.0.0.1:{listener.getsockname()[1]}"), 0.0)
         packet = bytes(60_000)
@@ -355,7 +356,7 @@ def test_a_collector_that_does_not_read_costs_a_bound(child):
             collector.send(packet), collector.send(packet)
             collector.attend(turn / 10)
         assert collector.lost > 0
-        assert not collector.ended  # the configuration wants it
+        assert not collector.ended  # a configured trace does not end
         listener.accept()[0].close()
         lost = collector.lost + collector.resting
         collector.attend(50.0)
@@ -370,7 +371,7 @@ def test_a_collector_that_does_not_read_costs_a_bound(child):
         collector.close()
 
 
-def test_packets_that_were_on_their_way_when_it_hung_up_are_counted_as_lost():
+def test_unsent_packets_count_as_lost_when_collector_disconnects():
     with socket.create_server(("127.0.0.1", 0)) as listener:
         listener.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 8_192)
         collector = collector_of(Trace(0, "hep", f"tcp:127.0.0.1:{listener.getsockname()[1]}"), 0.0)
@@ -387,7 +388,7 @@ def test_packets_that_were_on_their_way_when_it_hung_up_are_counted_as_lost():
         assert (collector.lost, collector.held) == (3, 0)
 
 
-def test_a_collector_that_comes_back_gets_each_packet_once():
+def test_reconnected_collector_gets_each_packet_once():
     with socket.create_server(("127.0.0.1", 0)) as listener:
         url, said = f"tcp:127.0.0.1:{listener.getsockname()[1]}", []
         collector = collector_of(Trace(0, "hep", url), 0.0)
@@ -403,7 +404,7 @@ def test_a_collector_that_comes_back_gets_each_packet_once():
         assert not collector.ended, "that of the configuration is called for ever"
 
 
-def test_a_slow_collector_gets_the_rest_though_no_more_comes_and_may_hang_up_at_once():
+def test_slow_collector_gets_remaining_data_and_may_then_disconnect():
     with socket.create_server(("127.0.0.1", 0)) as listener:
         listener.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 8_192)
         url = f"tcp:127.0.0.1:{listener.getsockname()[1]}"
@@ -423,8 +424,8 @@ def test_a_slow_collector_gets_the_rest_though_no_more_comes_and_may_hang_up_at_
 
 
 @pytest.mark.parametrize(("ends_at", "ended"), [(0, ""), (9, "nobody listens there")])
-def test_only_who_has_asked_for_a_trace_has_to_listen(ends_at, ended):
-    """The collector of the configuration may come back."""
+def test_only_requested_trace_ends_when_collector_is_not_listening(ends_at, ended):
+    """The configured collector may come back."""
     collector = collector_of(Trace(1, "x", f"udp:127.0.0.1:{free_port()}", ends_at=ends_at), 0.0)
     for _ in range(3):
         collector.send(BYE)
@@ -436,18 +437,18 @@ def test_only_who_has_asked_for_a_trace_has_to_listen(ends_at, ended):
     collector.close()
 
 
-def test_a_collector_to_which_there_was_no_way_at_first_gets_what_comes_later():
+def test_initially_unreachable_collector_gets_later_packets():
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as there:
         there.bind(("127.0.0.1", 0))
-        collector = collector_of(Trace(0, "hep", "udp:127.255.255.255:9"), 0.0)  # is refused here
+        collector = collector_of(Trace(0, "hep", "udp:127.255.255.255:9"), 0.0)  # rejected locally
         collector.send(b"first")
         collector.address = there.getsockname()
         collector.send(b"second"), collector.close()
         assert (collector.lost, there.recv(9, socket.MSG_DONTWAIT)) == (1, b"second")
 
 
-def test_who_asks_for_a_trace_may_begin_to_listen_within_five_seconds():
-    """And ends it by hanging up."""
+def test_requested_trace_allows_five_seconds_for_collector_to_listen():
+    """The collector ends the trace by closing the connection."""
     port = free_port()
     asker = collector_of(Trace(1, "x", f"tcp:127.0.0.1:{port}", ends_at=9), 0.0)
     for now, ended in ((0.0, ""), (4.9, ""), (5.0, "Connection refused")):
@@ -467,7 +468,7 @@ def test_who_asks_for_a_trace_may_begin_to_listen_within_five_seconds():
         assert asker.ended == "it has hung up"
 
 
-def test_a_trace_for_which_nobody_listens_ends_five_seconds_after_its_order(child, lines):
+def test_trace_without_listener_ends_after_five_seconds(child, lines):
     with World(child) as world:
         world.now = 500.0
         world.begin("one", f"tcp:127.0.0.1:{free_port()}")
@@ -476,8 +477,8 @@ def test_a_trace_for_which_nobody_listens_ends_five_seconds_after_its_order(chil
     assert (world.now >= 505, 'reason="Connection refused"' in lines[-1]) == (True, True)
 
 
-def test_a_collector_may_have_an_address_of_either_kind():
-    """The addresses of documents lead nowhere: nobody is called."""
+def test_collector_may_have_ipv4_or_ipv6_address():
+    """The addresses are documentation addresses, and no connection is made."""
     for host, family in (("192.0.2.1", socket.AF_INET), ("[2001:db8::1]", socket.AF_INET6)):
         for transport, kind in (("udp", socket.SOCK_DGRAM), ("tcp", socket.SOCK_STREAM)):
             collector = collector_of(Trace(1, "x", f"{transport}:{host}:9060"), 0.0)

@@ -1,4 +1,4 @@
-"""Messages counted by their first bytes, times by the step they belong to."""
+"""Tests for counting messages by their first bytes, and times by histogram bucket."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ def test_a_method_that_differs_in_one_of_its_first_letters_is_other():
         assert measures.METHODS[method_of(data)] == "other"
 
 
-def test_status_codes():
+def test_status_code_is_read_from_status_line():
     assert code_of(b"SIP/2.0 200 OK\r\n") == 200
     assert code_of(b"SIP/2.0 699 X\r\n") == 699
     for data in (b"SIP/2.0 200", b"SIP/2.0 700 X", b"SIP/2.0 099 X", b"SUBSCRIBE sip:aaa", b""):
@@ -60,14 +60,14 @@ def test_status_codes():
     assert code_of(b"SIP/2.0 \xff\x00\xff    ") == 0
 
 
-def test_steps():
+def test_times_map_to_histogram_buckets():
     assert step_of(0) == step_of(100) == 0
     assert step_of(101) == 1
     assert step_of(1_000_000) == measures.STEPS - 2
     assert step_of(10**12) == measures.STEPS - 1
 
 
-def test_a_batch_is_counted_and_its_time_entered(counters):
+def test_batch_is_counted_and_its_latency_recorded(counters):
     traffic = Traffic(counters)
     register, ringing = b"REGISTER sip:b SIP/2.0\r\n", b"SIP/2.0 180 Ringing\r\n"
     here = [(0, b"", 0, register), (0, b"", 0, register), (1, b"", 0, ringing)]
@@ -75,7 +75,7 @@ def test_a_batch_is_counted_and_its_time_entered(counters):
     traffic.received([(INTERNAL_LISTENER, b"", 0, b"\x01INVITE")])
     traffic.sent([(b"SIP/2.0 200 OK\r\n", PEER, 0, None), (b"BYE sip:a SIP", PEER, 0, None)])
     traffic.settle(2_000_000, 400_000)
-    traffic.settle(5_000_000, 5_000_000)  # nothing came: nothing to enter
+    traffic.settle(5_000_000, 5_000_000)  # no messages, so nothing is recorded
     method = measures.METHODS.index
     assert counters.get(measures.RECEIVED_METHOD + method("REGISTER")) == 2
     assert counters.get(measures.RECEIVED_CODE + 80) == 1
@@ -90,14 +90,14 @@ def test_a_batch_is_counted_and_its_time_entered(counters):
     assert counters.get(measures.WAITED + measures.STEPS) == 6_000
 
 
-def test_the_last_column_is_the_last(counters):
+def test_last_histogram_ends_at_last_column(counters):
     traffic = Traffic(counters)
     traffic.received([(0, b"", 0, b"SIP/2.0 699 No\r\n"), (0, b"", 0, b"SIP/2.0 200 ")])
     traffic.settle(10**13, 0)
     assert counters.get(measures.COLUMNS - 1) == 2 * 10**10
 
 
-# -- What the parts of a worker count reaches its counters ----------------------------------------
+# -- Tallies of a worker's components are added to its counters -----------------------------------
 
 
 SOMEWHERE = Address.parse(b"192.0.2.2", 5060)
@@ -136,8 +136,8 @@ def test_differences_are_added_and_gauges_set(child):
     }
 
 
-def test_drops_are_counted_on_where_the_kernel_begins_anew(counters):
-    """It has 32 bits for each socket, and sockets outlive workers."""
+def test_drop_count_handles_kernel_counter_wraparound(counters):
+    """The kernel's counter has 32 bits per socket, and sockets outlive workers."""
     counted, found = [2**32 - 5, 30], []
     sockets: Any = [SimpleNamespace(drops=lambda n=n: counted[n]) for n in (0, 1)]
     layer, resolver = TransactionLayer(TimerConfig(), 100), Resolver(hosts_file="/dev/null")
@@ -149,7 +149,7 @@ def test_drops_are_counted_on_where_the_kernel_begins_anew(counters):
     assert found == [14, 21, 2**30 + 25]
 
 
-def test_drops_of_the_kernel_are_those_of_the_socket(child):
+def test_receive_drops_are_read_from_socket(child):
     with (
         socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as ours,
         socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as theirs,
@@ -165,7 +165,7 @@ def test_drops_of_the_kernel_are_those_of_the_socket(child):
             [DatagramSocket(ours.fileno(), 0)],
         )
         slots, row = child.tables.slots, child.tables.slots.counters(3)
-        row.set(ids.RECEIVE_DROPS, 7)  # of sockets that another worker had here before
+        row.set(ids.RECEIVE_DROPS, 7)  # from the sockets of a previous worker in this row
         assert tallies.answer_for_sockets(None) == -7
         for _ in range(50):
             theirs.sendto(b"x" * 1_000, ours.getsockname())
@@ -173,7 +173,7 @@ def test_drops_of_the_kernel_are_those_of_the_socket(child):
         tallies.take()
         dropped = slots.total(ids.RECEIVE_DROPS) - 7
         assert 0 < dropped < 50
-        row.set(ids.SHED_UNREAD, 2)  # as the worker wanted it
+        row.set(ids.SHED_UNREAD, 2)  # dropped on purpose by the overload filter
         tallies.let_go_of_sockets()
         assert slots.total(ids.RECEIVE_DROPS) - 7 == dropped - 2
         row.set(ids.RECEIVE_DROPS, 0)

@@ -1,4 +1,4 @@
-"""What a worker makes of its configuration."""
+"""Tests for how a UDP worker is assembled from its configuration."""
 
 from __future__ import annotations
 
@@ -102,7 +102,7 @@ V4, V6 = Address.parse(b"127.0.0.1", 5060), Address.parse(b"::1", 5060)
 @pytest.mark.parametrize(
     ("listeners", "asked"), [([V4], ["A"]), ([V6], ["AAAA"]), ([V6, V4, V4], ["A", "AAAA"])]
 )
-def test_the_resolver_asks_for_what_listeners_can_reach(listeners, asked, child):
+def test_resolver_queries_only_address_families_of_listeners(listeners, asked, child):
     server = DnsServer()
     settings = Settings.model_validate({"nameservers": [server.address], "timeout_seconds": 0.5})
     child.config = child.config.model_copy(update={"resolver": settings})
@@ -125,7 +125,7 @@ def test_the_resolver_knows_each_name_server_and_each_transport(child):
     assert resolver._transports == (UDP, TCP, TLS)
 
 
-def test_the_name_of_the_machine_is_ours(child, monkeypatch):
+def test_host_name_is_recognized_as_local(child, monkeypatch):
     monkeypatch.setattr(socket, "gethostname", lambda: "Edge.example.net")
     child.listeners = [V4]
     assert identity_of(child).is_ours(parse_uri(b"sip:edge.example.net"))
@@ -153,7 +153,7 @@ def test_the_registrar_follows_its_settings(child):
     assert (rules.cseq_delay, rules.match_call_id, rules.node) == (3, True, 7)
 
 
-def test_a_reload_takes_over_engines_and_names_though_the_gateways_stay(child, tmp_path_factory):
+def test_reload_applies_media_relays_and_names_with_unchanged_gateways(child, tmp_path_factory):
     teams = {"uri": "sip:192.0.2.50", "our_name": "sbc.example.com:5061", "enabled": False}
 
     def configure(engine: str) -> None:
@@ -175,7 +175,7 @@ def test_a_reload_takes_over_engines_and_names_though_the_gateways_stay(child, t
     assert gateways.patience["phones"].silence == 3
     assert gateways.table.is_disabled(gateways.table.find(b"teams"))
     configure("192.0.2.8:2223")
-    worker.identity = Identity([V4], ())  # as a reload makes it
+    worker.identity = Identity([V4], ())  # as after a reload
     follower.look()
     assert worker.features.get(Gateways) is gateways
     assert worker.identity.names == {(b"sbc.example.com", 5061): b"sbc.example.com:5061"}
@@ -186,14 +186,14 @@ def test_a_reload_takes_over_engines_and_names_though_the_gateways_stay(child, t
 
 
 async def nobody(request: object) -> None:
-    """No policy."""
+    """Do nothing; a placeholder policy."""
 
 
-# -- A worker serves as soon as what the database says has come in --------------------------------
+# -- A worker serves once it has the data from the database ---------------------------------------
 
 
 class Lists:
-    """What a worker takes over from a page that somebody publishes."""
+    """Fake list holder that becomes complete when refreshed after publication."""
 
     def __init__(self) -> None:
         self.is_published = self.is_complete = False
@@ -209,7 +209,7 @@ def learnt(
     orders: tuple[WorkerCommand | None, ...] = (),
     is_supervised: bool = True,
 ) -> tuple[list[Any], list[Any]]:
-    """What a worker has taken in, and what it said and counted, before it serves or leaves."""
+    """Run `UdpWorker.learn`; return the datagrams it processed and what it logged or counted."""
     taken, said, ordered = [], [], chain(orders, repeat(None))
     worker: Any = SimpleNamespace(
         child=SimpleNamespace(beaten_at=beaten_at, log=SimpleNamespace(warning=said.append)),
@@ -227,7 +227,7 @@ def learnt(
     return taken, said
 
 
-def test_lists_are_taken_over_in_the_turn_in_which_they_come():
+def test_lists_are_applied_in_iteration_in_which_they_arrive():
     lists, turns = (Lists(), Lists()), []
 
     def listen() -> list[int]:
@@ -239,7 +239,7 @@ def test_lists_are_taken_over_in_the_turn_in_which_they_come():
     assert learnt(listen, lists) == ([0, 1, 2], [])
 
 
-def test_who_takes_a_dead_ones_place_does_not_wait_long(monkeypatch):
+def test_replacement_worker_waits_only_briefly_for_lists(monkeypatch):
     monkeypatch.setattr("workers.udp.process.TAKE_OVER_SECONDS", 0.01)
     said = learnt(list, (Lists(), Lists()), beaten_at=5.0)
     assert said == ([], ["serving without all that the database has"])
@@ -247,7 +247,7 @@ def test_who_takes_a_dead_ones_place_does_not_wait_long(monkeypatch):
     assert learnt(list, (Lists(), Lists()), orders=(None, WorkerCommand.LEAVE)) == ([], [])
 
 
-def test_who_learns_keeps_so_many_datagrams_and_leaves_when_it_is_told_to():
+def test_starting_worker_queues_limited_datagrams_and_obeys_leave():
     waiting, orders = [b"x"] * (MOST_WAITING // 2), (None, None, None, WorkerCommand.LEAVE)
     found = learnt(waiting.copy, (Lists(), Lists()), orders=orders)
     assert found == ([], [(INBOX_FULL, MOST_WAITING // 2)] * 2), "from the third time on"
@@ -258,7 +258,7 @@ def test_who_learns_keeps_so_many_datagrams_and_leaves_when_it_is_told_to():
     assert taken == [*range(MOST_WAITING)], "as a full socket does"
 
 
-def test_gateways_that_have_come_last_are_known_before_the_first_call():
+def test_latest_gateways_are_loaded_before_first_call():
     lists = Lists(), Lists()
     lists[0].is_complete = lists[1].is_complete = True
     lists[1].refresh = lambda: found.append("gateways")
@@ -267,8 +267,8 @@ def test_gateways_that_have_come_last_are_known_before_the_first_call():
     assert found == ["gateways"]
 
 
-def test_the_first_worker_refuses_a_policy_that_forgets_an_await(child, tmp_path):
-    """Not who takes a dead one's place, for whom calls wait."""
+def test_first_worker_rejects_policy_with_missing_await(child, tmp_path):
+    """A worker that replaces a crashed one skips the check, because calls are waiting."""
     file = tmp_path / "policy.py"
     file.write_text("async def on_request(request):\n    if request.authorize(): request.relay()")
     child.config = with_one(child.config, "routing", "script", file)
@@ -283,7 +283,7 @@ def test_the_first_worker_refuses_a_policy_that_forgets_an_await(child, tmp_path
     ("command", "serves"),
     [(WorkerCommand.SERVE, True), (WorkerCommand.REFUSE, True), (WorkerCommand.LEAVE, False)],
 )
-def test_who_is_ready_stands_by_until_it_is_told_more(child, tmp_path, command, serves):
+def test_ready_worker_stands_by_until_next_command(child, tmp_path, command, serves):
     with office_with(child, tmp_path / "own") as office:
         places, lifecycle, told = office.places, office.worker.lifecycle, []
         places.order(0, command)
@@ -298,11 +298,11 @@ def test_who_is_ready_stands_by_until_it_is_told_more(child, tmp_path, command, 
         assert not lifecycle.stand_by(), "the supervisor is gone"
 
 
-# -- What a worker still has to do when the server stops ------------------------------------------
+# -- Unfinished work at shutdown ------------------------------------------------------------------
 
 
 def stopping(states: list[State]) -> tuple[Lifecycle, Any]:
-    """A worker with INVITEs in these states, which is told to refuse what is new at second 100."""
+    """Return a lifecycle with INVITEs in these states that rejects new requests from t = 100."""
     invites = [SimpleNamespace(state=state) for state in states]
     servers = SimpleNamespace(of=lambda method: invites)
     layer = SimpleNamespace(
@@ -317,7 +317,7 @@ def stopping(states: list[State]) -> tuple[Lifecycle, Any]:
     return lifecycle, invites
 
 
-def test_who_came_later_in_the_place_of_a_predecessor_is_none():
+def test_newer_worker_at_predecessor_position_is_not_a_predecessor():
     places, found = WorkerTable.create(), []
     for place in (0, 1):
         places.enter(place, place + 1, WorkerCommand.DRAIN)
@@ -363,7 +363,7 @@ def test_the_ack_of_a_call_that_was_just_answered_is_waited_for(state):
 # -- When a worker reads its neighbour's sockets --------------------------------------------------
 
 
-def test_it_begins_where_datagrams_come_one_by_one_and_ends_where_they_gather():
+def test_neighbour_reading_starts_on_small_batches_and_stops_on_large():
     assert helps(False, 0, 0, 0)
     assert helps(False, 100, 100 * SINGLE, 100 * SINGLE)
     assert not helps(False, 100, 100 * SINGLE + 1, 100 * SINGLE + 1)
@@ -389,13 +389,13 @@ def pair() -> Iterator[tuple[socket.socket, socket.socket]]:
 
 
 def wakes_only_one(poller: select.epoll, fd: int) -> bool:
-    """Whether a descriptor is watched so that of all who sleep for it the kernel wakes one."""
+    """Return True if `fd` is registered with EPOLLEXCLUSIVE."""
     said = Path(f"/proc/self/fdinfo/{poller.fileno()}").read_text()
     (events,) = re.findall(rf"tfd: +{fd} events: +(\w+)", said)
     return bool(int(events, 16) & select.EPOLLEXCLUSIVE)
 
 
-def test_epoll_tells_of_a_neighbours_datagram_only_while_it_is_watched(pair):
+def test_neighbour_socket_is_polled_only_while_watched(pair):
     ours, theirs = pair
     counters = Counted()
     own = SimpleNamespace(siblings="siblings")
@@ -420,7 +420,7 @@ def test_epoll_tells_of_a_neighbours_datagram_only_while_it_is_watched(pair):
 
         neighbours.attend(serves=True)  # nothing came since
         assert turn.neighbours
-        # Phones register one by one, then all at once; then they call.
+        # Phones register one by one, then all at once; then they make calls.
         steps = (50, 13, True), (13, 25, True), (9, 25, False), (13, 25, False), (50, 0, False)
         for turns, alone, is_helping in steps:
             came = dict.fromkeys(ALONE, alone) | {TURNS: turns, RECEIVED_DATAGRAMS: 50}
@@ -435,11 +435,11 @@ def test_epoll_tells_of_a_neighbours_datagram_only_while_it_is_watched(pair):
         assert poller.poll(0) == []
 
 
-# -- What waits for a phone and has lost its worker or its node ------------------------------------
+# -- Recovering stored requests after a worker or node failure -------------------------------------
 
 
-def test_what_has_no_worker_or_no_node_is_gone_on_with():
-    """No process has the highest number."""
+def test_stored_request_is_orphaned_when_its_worker_or_node_is_gone():
+    """No process has the highest possible PID."""
     acts = {(b"vip", 8)}
     heir = Inheritance.__new__(Inheritance)
     heir.child = SimpleNamespace(config=SimpleNamespace(node=SimpleNamespace(id=7)))
@@ -451,8 +451,8 @@ def test_what_has_no_worker_or_no_node_is_gone_on_with():
     assert found == [[False, True, False, False], [False, True, True, False]]
 
 
-def test_who_takes_the_place_of_a_dead_worker_answers_what_waited_there(child, tmp_path):
-    """What still has a worker, belongs to another one or has ended is let be."""
+def test_replacement_worker_answers_stored_requests(child, tmp_path):
+    """Requests that have a live worker, belong to another worker or have expired are left alone."""
     with office_with(child, tmp_path / "own") as office:
         own, core, kept = (
             office.phone.getsockname(),
@@ -469,7 +469,7 @@ def test_who_takes_the_place_of_a_dead_worker_answers_what_waited_there(child, t
             row = Row(now + left, 7, process, 0, phone.sockaddr, data)
             assert kept._write(b"%016d" % number, row.binding())
         heir = Inheritance(child, core, kept)
-        core.worker.shedder.observe(9.0, 0.0, core.worker.now)  # what others sent was stale
+        core.worker.shedder.observe(9.0, 0.0, core.worker.now)  # the other traffic was stale
         core.worker.shedder.date(9.0, 0.0, time.time_ns())
         heir.take()
         office.worker.loop.flush()
@@ -487,8 +487,8 @@ def test_who_takes_the_place_of_a_dead_worker_answers_what_waited_there(child, t
         assert (heir.swept_at + SWEEP_S, heir._horizon()[0]) == (core.worker.now, 7)
 
 
-def test_a_worker_begins_with_what_a_dead_one_has_left_at_any_listener(child, tmp_path):
-    """When it has learnt what it has to know; and later it takes out what has run out."""
+def test_worker_resumes_orphaned_requests_of_any_listener_at_start(child, tmp_path):
+    """It does so after loading its lists, and later removes the expired ones."""
     with office_with(child, tmp_path / "own", 2, nat={"ping": 0}) as office:
         worker, own, slept = office.worker, office.phone.getsockname()[1], []
         child.tables.shards.spread([0])
@@ -511,7 +511,7 @@ def test_a_worker_begins_with_what_a_dead_one_has_left_at_any_listener(child, tm
         assert (answers, worker.features[KeptRequests].table.count) == ([200, 200], 2)
 
 
-def test_what_waits_at_another_node_runs_out_by_the_tag_of_the_phones(child, tmp_path):
+def test_stored_requests_of_peer_expire_by_location_sharing_tag(child, tmp_path):
     with office_with(child, tmp_path / "own") as office:
         page = child.tables.cluster = ClusterPage.create(None, 7, ["vip"])
         page.set_horizon(77, 88, 5)
@@ -521,8 +521,8 @@ def test_what_waits_at_another_node_runs_out_by_the_tag_of_the_phones(child, tmp
         assert (node, before <= now <= time.time(), rest) == (0, True, [5, 77])
 
 
-def test_a_phone_that_rang_for_a_dead_worker_rings_for_nobody(child, tmp_path):
-    """Else a node that shares our address would leave the answer to it."""
+def test_ringing_leg_of_crashed_worker_is_marked_lost(child, tmp_path):
+    """Otherwise an anycast peer would leave the answer to the crashed worker."""
     with office_with(child, tmp_path / "own", dialog={"enabled": True}) as office:
         ann = Telephone("ann", Address.parse(b"127.0.0.1", office.phone.getsockname()[1]))
         office.ask(ann.register())
@@ -544,7 +544,7 @@ def test_a_phone_that_rang_for_a_dead_worker_rings_for_nobody(child, tmp_path):
         )
 
 
-def test_a_node_that_acts_for_more_goes_on_with_it_at_once(monkeypatch):
+def test_tag_takeover_resumes_stored_requests_at_once(monkeypatch):
     taken: list[int] = []
     heir: Any = Inheritance.__new__(Inheritance)
     heir.kept = SimpleNamespace(table=SimpleNamespace(count=1), sweep=lambda horizon: None)
@@ -557,19 +557,19 @@ def test_a_node_that_acts_for_more_goes_on_with_it_at_once(monkeypatch):
     assert taken == [5]
 
 
-# -- What waits for the database -------------------------------------------------------------------
+# -- Waiting for the database ----------------------------------------------------------------------
 
 
 @contextmanager
 def office_with(
     child: Child, folder: Path, listeners: int = 1, **sections: Any
 ) -> Iterator[Office]:
-    """A worker by these settings."""
+    """Yield a serving UDP worker built from these configuration sections."""
     folder.mkdir()
     node = child.config.node.model_copy(update={"runtime_dir": folder}).model_dump()
     child.config = Config.model_validate({"node": node, **sections})
     child.tables = open_tables(child.config, child.log)
-    child.reader_eventfds = [-1] * READERS  # nobody sleeps there
+    child.reader_eventfds = [-1] * READERS  # no reader needs a wakeup
     with ExitStack() as opened:
         office = Office(child, opened, listeners)
         opened.callback(child.tables.close, clean=True)
@@ -577,7 +577,7 @@ def office_with(
         yield office
 
 
-def test_a_phone_that_the_database_keeps_waiting_is_refused_in_time(child, tmp_path):
+def test_register_gets_503_when_database_write_times_out(child, tmp_path):
     storage = {"mode": "single-instance-sql-write-through", "wait_seconds": 0.1, "parked": 77}
     sections = {"storage": storage, "nat": {"ping": 0}, "registrar": {"retry_after": 0}}
     with office_with(child, tmp_path / "own", **sections) as office:
@@ -623,7 +623,7 @@ def test_a_worker_has_the_parts_that_its_settings_ask_for(child, tmp_path):
         assert worker.shedder.salt != first.shedder.salt, "what one refuses another may take"
 
 
-def test_a_worker_of_a_cluster_knows_other_sites_and_who_else_has_its_address(child, tmp_path):
+def test_cluster_worker_knows_home_nodes_and_anycast_peers(child, tmp_path):
     cluster = {"bind": "tcp://127.0.0.1", "peers": {3: "tcp://127.0.0.3"}, "insecure": True}
     cluster |= {"anycast": True, "homes": {"10.0.0.10": [7], "10.1.0.10": [3]}}
     far = {"id": 2, "contents": [], "homes": {"10.2.0.10": [4, 5], "10.3.0.10": [6]}}
@@ -653,7 +653,7 @@ def test_a_worker_of_a_cluster_knows_other_sites_and_who_else_has_its_address(ch
         assert (identity.ways(V4), identity.streams) == (1 | 1 << STREAM_LISTENERS, (by_tcp,))
 
 
-def test_a_worker_in_a_later_place_has_the_inbox_the_bell_and_the_calls_of_that(child, tmp_path):
+def test_worker_uses_inbox_eventfd_and_shards_of_its_position(child, tmp_path):
     with office_with(child, tmp_path / "own", 2) as office:
         child.index, child.predecessors = 1, {0: (0, 1), 1: (1, 0)}
         child.inbox_eventfds[1] = 99_999
@@ -668,8 +668,8 @@ def test_a_worker_in_a_later_place_has_the_inbox_the_bell_and_the_calls_of_that(
         assert both == [(one, 1), (other, 1)], "as when there are fewer workers than before"
 
 
-def test_a_web_servers_answer_finds_the_worker_and_the_question(child, tmp_path):
-    """Not those of who was in its place before."""
+def test_http_lookup_carries_worker_position_and_unique_number(child, tmp_path):
+    """The number includes the PID, so results for a previous worker do not match."""
     child.lookups = Mailbox.open(1 << 16)
     with office_with(child, tmp_path / "own") as office:
         worker, child.index = office.worker.worker, 1
@@ -682,7 +682,7 @@ def test_a_web_servers_answer_finds_the_worker_and_the_question(child, tmp_path)
     assert (question.worker, question.number >> 32) == (1, os.getpid())
 
 
-def test_users_are_asked_for_at_the_database_and_all_other_workers_are_told(child, tmp_path):
+def test_user_lookups_query_database_and_are_shared_with_other_workers(child, tmp_path):
     sections, asked = {"storage": {"urls": ["sqlite:///x.db"]}, "workers": {"udp": 3}}, []
     auth = {"enabled": True, "nonce_lifetime": 77}
     with office_with(child, tmp_path / "own", auth=auth, **sections) as office:
@@ -702,14 +702,14 @@ def test_users_are_asked_for_at_the_database_and_all_other_workers_are_told(chil
         assert [len(child.tables.inbox(place).pop(9)) for place in range(3)] == [1, 0, 1]
 
 
-def test_an_answer_to_the_ping_of_another_worker_is_told_to_all_others(child, tmp_path):
+def test_response_to_other_workers_ping_is_broadcast(child, tmp_path):
     with office_with(child, tmp_path / "own", workers={"udp": 3}) as office:
         office.worker.loop.dispatch.pongs = [200 << 32 | 7]
         office.worker.loop.take()
         assert [len(child.tables.inbox(place).pop(9)) for place in range(3)] == [0, 1, 1]
 
 
-def test_a_reload_forgets_no_domain_of_the_database(child, tmp_path):
+def test_reload_keeps_domains_from_database(child, tmp_path):
     storage = {"urls": ["sqlite:///x.db"]}
     with office_with(child, tmp_path / "own", storage=storage, auth={"enabled": True}) as office:
         worker = office.worker.worker
@@ -733,8 +733,8 @@ def test_a_reload_forgets_no_domain_of_the_database(child, tmp_path):
         assert not worker.identity.domains.serves(b"new.example"), "it looks each second"
 
 
-def test_an_address_is_trusted_no_more_when_the_last_row_of_its_table_has_gone(child, tmp_path):
-    """Though the dialplan has been just as empty all along."""
+def test_address_is_untrusted_after_last_table_row_is_removed(child, tmp_path):
+    """This holds even though the dialplan list has been empty all along."""
     storage, groups = {"urls": ["sqlite:///x.db"]}, []
     with office_with(child, tmp_path / "own", storage=storage, auth={"enabled": True}) as office:
         page, place = child.tables.access.list_in(DIALPLAN)
@@ -746,8 +746,8 @@ def test_an_address_is_trusted_no_more_when_the_last_row_of_its_table_has_gone(c
     assert groups == [4, -1]
 
 
-def test_no_reload_offers_a_hash_that_no_user_has(child, tmp_path):
-    """The database may be slow to say it once more, or away."""
+def test_reload_keeps_offered_digest_algorithms(child, tmp_path):
+    """The database may be slow or unreachable when asked again."""
     storage = {"urls": ["sqlite:///x.db"]}
     with office_with(child, tmp_path / "own", storage=storage, auth={"enabled": True}) as office:
         answer = SimpleNamespace(status=Status.ANSWERED, rows=[[b"0", b"0"]])
@@ -760,8 +760,8 @@ def test_no_reload_offers_a_hash_that_no_user_has(child, tmp_path):
         )
 
 
-def test_of_two_readings_of_a_list_the_later_one_holds(child, tmp_path):
-    """Though the first is longer, and is published in steps."""
+def test_later_of_two_list_loads_wins(child, tmp_path):
+    """This holds even if the first list is longer and is published incrementally."""
     storage = {"urls": ["sqlite:///x.db"]}
     with office_with(child, tmp_path / "own", storage=storage, auth={"enabled": True}) as office:
         worker, lists = office.worker.worker, office.worker.access
@@ -773,11 +773,12 @@ def test_of_two_readings_of_a_list_the_later_one_holds(child, tmp_path):
         assert child.tables.access.lists.read(DOMAINS)[1] == []
         rows = [[b"%d.example" % n, None, b"0"] for n in range(ROWS_OF_A_STEP + 1)]
         steps = lists.publish(DOMAINS, rows)
-        next(steps), deque(lists.publish(ADDRESSES, [])), deque(steps)  # another list is no rival
+        # publishing another list does not interfere
+        next(steps), deque(lists.publish(ADDRESSES, [])), deque(steps)
         assert child.tables.access.lists.read(DOMAINS)[1] == rows
 
 
-def test_work_by_the_clock_with_a_tag_is_done_by_the_node_that_has_it(child):
+def test_tagged_periodic_task_runs_on_active_node_only(child):
     page = ClusterPage.create(None, 7, ["vip"])
     found = []
     for child.tables.cluster in (None, page):
@@ -787,15 +788,15 @@ def test_work_by_the_clock_with_a_tag_is_done_by_the_node_that_has_it(child):
     assert found == [True, False, True]
 
 
-def test_a_run_is_waited_for_while_its_process_is_there(child):
+def test_periodic_task_run_blocks_next_while_its_process_lives(child):
     found = []
-    for child.slot in (5, 3, 0):  # of which the first has no process
+    for child.slot in (5, 3, 0):  # the first row has no process
         works = timed_work_of(child, None)  # type: ignore[arg-type]
         found.append(works._runs.begin(b"work", 1, 1_000 + len(found), works._is_there))
     assert found == [True, True, False]
 
 
-def test_gateways_and_engines_of_a_table_are_waited_for_until_it_was_read_once(child, tmp_path):
+def test_worker_waits_for_first_load_of_gateway_and_relay_tables(child, tmp_path):
     named = {"gateways": {"out": {"members": {"a": {"uri": "sip:192.0.2.1"}}}}}
     gateways = {"gateways": {"out": {"table": "dispatcher"}}}
     engines = {"media": {"table": "rtpengine"}, "dialog": {"enabled": True}}
@@ -809,10 +810,10 @@ def test_gateways_and_engines_of_a_table_are_waited_for_until_it_was_read_once(c
     assert found == [True, True, False, True, False, True]
 
 
-# -- What it looks at by itself --------------------------------------------------------------------
+# -- Periodic checks -------------------------------------------------------------------------------
 
 
-def test_gateways_and_engines_of_tables_are_used_a_second_after_they_are_published(child, tmp_path):
+def test_gateways_and_relays_from_tables_are_used_within_a_second(child, tmp_path):
     sections = {"gateways": {"out": {"table": "dispatcher"}}, "media": {"table": "rtpengine"}}
     sections |= {"dialog": {"enabled": True}, "storage": {"urls": ["sqlite:///x.db"]}}
     with office_with(child, tmp_path / "own", **sections) as office:
@@ -838,7 +839,7 @@ def test_gateways_and_engines_of_tables_are_used_a_second_after_they_are_publish
         book.arena.close()
 
 
-def test_a_reload_brings_gateways_at_once_and_it_registers_where_it_is_told_to(child, tmp_path):
+def test_reload_applies_gateways_and_worker_registers_trunk_on_request(child, tmp_path):
     with office_with(child, tmp_path / "own") as office:
         worker, uri = office.worker.worker, f"sip:127.0.0.1:{office.phone.getsockname()[1]}"
         gateways = {"out": {"members": {"a": {"uri": uri}}}}
@@ -852,7 +853,7 @@ def test_a_reload_brings_gateways_at_once_and_it_registers_where_it_is_told_to(c
         assert office.ask(b"\r\n")[0].method == "REGISTER"
 
 
-def test_an_engine_that_is_switched_off_gets_no_call_a_second_later(child, tmp_path):
+def test_disabled_media_relay_is_unused_within_a_second(child, tmp_path):
     media = {"rtpengine": ["192.0.2.7", "192.0.2.8", "3 == 192.0.2.7"]}
     with office_with(child, tmp_path / "own", dialog={"enabled": True}, media=media) as office:
         worker = office.worker.worker
@@ -863,7 +864,7 @@ def test_an_engine_that_is_switched_off_gets_no_call_a_second_later(child, tmp_p
             for n, each in worker.features[Anchoring].engines.sets.items()
         }
         table, off = child.tables.gateways, []
-        known = Destinations(child.tables.destinations, 9, worker.clock)  # another node says so
+        known = Destinations(child.tables.destinations, 9, worker.clock)  # disabled by another node
         for entry in engine_sets(child.config.media, {})[0]:
             use(0, entry, False, known, worker.wall_ms)
             office.worker.engines.look()
@@ -873,7 +874,7 @@ def test_an_engine_that_is_switched_off_gets_no_call_a_second_later(child, tmp_p
 
 
 @pytest.mark.parametrize("host", ["127.0.0.1", "[::1]"])
-def test_an_engine_that_is_down_is_asked_whether_it_is_back(child, tmp_path, host):
+def test_media_relay_that_is_down_is_pinged(child, tmp_path, host):
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     with socket.socket(family, socket.SOCK_DGRAM) as engine:
         engine.bind((host.strip("[]"), 0))
@@ -899,7 +900,7 @@ def test_an_engine_that_is_down_is_asked_whether_it_is_back(child, tmp_path, hos
                 opened.close()
 
 
-def test_sockets_of_others_are_watched_for_what_they_want(child, tmp_path, pair):
+def test_foreign_sockets_are_watched_for_requested_events(child, tmp_path, pair):
     ours, theirs = pair
     with office_with(child, tmp_path / "own") as office:
         worker, found = office.worker, []
@@ -920,9 +921,7 @@ def test_sockets_of_others_are_watched_for_what_they_want(child, tmp_path, pair)
         ({"nat": {"ping": 30}}, IDLE_SECONDS),
     ],
 )
-def test_a_worker_sleeps_for_longer_while_nobody_waits_for_its_clock(
-    child, tmp_path, settings, seconds
-):
+def test_worker_sleeps_longer_while_no_timer_is_pending(child, tmp_path, settings, seconds):
     with office_with(child, tmp_path / "own", **settings) as office:
         office.worker.loop.take()
         assert office.worker.rest_s() > IDLE_SECONDS, "there is no phone to ping"

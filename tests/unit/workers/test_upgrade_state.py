@@ -1,4 +1,4 @@
-"""What one program leaves to the next: its form, and what is refused."""
+"""Tests for the state handed over in an upgrade: its format and validation."""
 
 from __future__ import annotations
 
@@ -64,7 +64,7 @@ def previous(area: int) -> PreviousProgram:
     return PreviousProgram(number=1, command=command(), edition="eA==", area=area)
 
 
-def test_it_comes_through_a_file_as_it_was():
+def test_state_round_trips_through_file():
     before = previous(shared_bytes(64))
     given = form(before=before, backlog="a line\n" * 20_000)
     fd = upgrade_state.write(given)
@@ -74,7 +74,7 @@ def test_it_comes_through_a_file_as_it_was():
     assert {*found.descriptors()["/"]} >= {found.lock, found.files["x.table"], before.area}
 
 
-def test_what_another_version_says_besides_is_passed_over():
+def test_unknown_fields_of_other_version_are_ignored():
     text = json.loads(form().model_dump_json())
     text["new"] = {"a": 1}
     text["children"][0]["mood"] = "good"
@@ -101,12 +101,12 @@ def test_what_another_version_says_besides_is_passed_over():
         (lambda: {"files": dict.fromkeys("ab", shared_bytes(1))}, "the same descriptor"),
     ],
 )
-def test_what_does_not_fit_is_refused(change, said):
+def test_incompatible_state_is_rejected(change, said):
     with pytest.raises(SipherdError, match=said):
         form(**change()).check()
 
 
-def test_fewer_counters_than_ours_are_those_of_an_older_version():
+def test_state_with_fewer_counters_is_accepted():
     form(counters=counters.NAMES[:-3]).check()
 
 
@@ -114,12 +114,12 @@ def test_fewer_counters_than_ours_are_those_of_an_older_version():
     "environment",
     [{VARIABLE: "no number"}, {VARIABLE: str(2**30)}, {VARIABLE: str(shared_bytes(64))}],
 )
-def test_what_cannot_be_read_is_refused(environment):
+def test_unreadable_state_is_rejected(environment):
     with pytest.raises(SipherdError, match=r"cannot be read: .+$"):  # in one line
         upgrade_state.read(environment)
 
 
-def test_it_is_for_one_process_alone():
+def test_state_is_valid_for_one_process_only():
     mine = {VARIABLE: str(upgrade_state.write(form()))}
     assert upgrade_state.read(mine).pid == os.getpid()
     with pytest.raises(SipherdError, match="another process's"):
@@ -128,7 +128,7 @@ def test_it_is_for_one_process_alone():
     assert upgrade_state.read(parents).pid == os.getppid()
 
 
-def test_a_program_says_what_it_goes_by():
+def test_program_record_contains_its_configuration_revision():
     lineage, board = (
         ProgramHistory(3, command("2"), command("3")),
         SimpleNamespace(fd=shared_bytes(64)),
@@ -140,7 +140,7 @@ def test_a_program_says_what_it_goes_by():
     assert edition == ConfigRevision(resources.config, b"code")
 
 
-def test_what_is_given_back_is_what_the_one_before_had_in_its_own_words():
+def test_rollback_state_uses_format_of_previous_program():
     before = previous(shared_bytes(64))
     came = form(before=before, counters=counters.NAMES[:9], settings={"node": {"id": 1}})
     now = came.model_copy(
@@ -165,7 +165,7 @@ def test_what_is_given_back_is_what_the_one_before_had_in_its_own_words():
     assert upgrade_state.returned(now, now, "").streams == {"16": 9}
 
 
-def test_a_program_is_found_where_links_led_when_it_was_started(tmp_path):
+def test_pinned_program_resolves_symlinks_as_of_start(tmp_path):
     for version in "12":
         (tmp_path / version / "bin").mkdir(parents=True)
         (tmp_path / version / "bin" / "sipherd").touch()
@@ -190,7 +190,7 @@ def test_a_program_is_found_where_links_led_when_it_was_started(tmp_path):
 
 
 @pytest.mark.parametrize(("mode", "python"), [(0o755, ""), (0o644, "/nowhere/python ")])
-def test_a_script_that_can_be_run_names_its_python_itself(mode, python, tmp_path, monkeypatch):
+def test_executable_script_is_run_without_explicit_interpreter(mode, python, tmp_path, monkeypatch):
     script, link = tmp_path / "sipherd-1", tmp_path / "sipherd"
     script.touch(mode), link.symlink_to(script)
     monkeypatch.setattr(sys, "executable", "/nowhere/python")
@@ -203,8 +203,8 @@ def test_a_script_that_can_be_run_names_its_python_itself(mode, python, tmp_path
     assert (str(pinned), pinned.path) == (f"{python}{script} run", str(tmp_path))
 
 
-def test_the_next_program_is_loaded_as_one_among_others():
-    nice = priority.usual() + 1  # which needs no right
+def test_next_program_starts_at_normal_priority():
+    nice = priority.usual() + 1  # lowering the priority needs no privileges
     said, write = os.pipe()
     pid = os.fork()
     if not pid:
@@ -219,7 +219,7 @@ def test_the_next_program_is_loaded_as_one_among_others():
 
 
 @pytest.mark.parametrize("path", ["", "/opt/b"])
-def test_the_next_program_finds_all_and_who_stays_keeps_it_to_himself(path, monkeypatch):
+def test_exec_passes_all_descriptors_and_failure_makes_them_private(path, monkeypatch):
     def execve(executable: str, arguments: list[str], variables: dict[str, str]) -> None:
         assert (arguments, variables.get("PYTHONPATH")) == ([executable, "-m", "x"], path or None)
         assert (upgrade_state.read(variables), variables["NOTIFY_SOCKET"]) == (state, "@it")
@@ -286,24 +286,24 @@ def test_settings_are_compared_where_both_versions_know_them():
     assert said.startswith("[listen] tcp cannot change")
 
 
-def test_tables_of_the_policy_come_with_a_start():
+def test_changing_policy_tables_requires_restart():
     config = Config.model_validate({"tables": {"a": {"seconds": 5, "capacity": 9}, "b": {}}})
     before = fixed(Config.model_validate({"tables": {"a": {"capacity": 9}, "c": {}}}))
     assert [each.partition("]")[0] for each in moved(before, config)] == ["[tables.b", "[tables.c"]
     assert len(moved(fixed(Config()), config)) == 2, "nor does a reload bring the first"
-    del before["tables"]  # of a version that has none
+    del before["tables"]  # as from a version without policy tables
     assert moved(before, config) == []
 
 
 @pytest.mark.parametrize(
     "values", [{"id": 3}, {"tags": {}}, {"tags": {"vip": "backup", "b": "backup"}}]
 )
-def test_a_setting_within_a_setting_is_compared(values):
+def test_nested_setting_is_compared(values):
     [said] = moved(fixed(of_two_clusters()), of_two_clusters(**values))
     assert said.startswith("[cluster] further cannot change")
 
 
-def test_a_guard_that_only_counts_passwords_begins_at_a_start():
+def test_enabling_wrong_password_bans_alone_requires_restart():
     def flood(**settings):
         return Config.model_validate({"flood": settings})
 
@@ -313,7 +313,7 @@ def test_a_guard_that_only_counts_passwords_begins_at_a_start():
     assert moved(fixed(flood(enabled=True)), flood(enabled=True, wrong_passwords=20)) == []
 
 
-def test_processes_that_the_program_before_has_not_get_places_behind_its_own():
+def test_new_process_roles_get_rows_after_inherited_ones():
     kept = (place(1), place(2, role="storage"), place(16, role="udp worker", generation=1))
     specs = [
         ChildSpec("control", int),

@@ -1,4 +1,4 @@
-"""What ends a long sleep, and when there is no need to look."""
+"""Tests for waking sleeping processes, and for skipping idle tables."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from workers.timekeeper.sweep_schedule import Rest
 NOW = 1_700_000_000
 
 
-def test_everybody_hears_the_bell_once():
+def test_each_listener_gets_shared_wakeup_once():
     eventfd = os.eventfd(0, os.EFD_NONBLOCK)
     bells = [Bell(eventfd), Bell(eventfd)]
     assert not any(is_readable(bell.fileno()) for bell in bells)
@@ -33,7 +33,7 @@ def test_everybody_hears_the_bell_once():
     assert all(is_readable(bell.fileno()) for bell in bells)
 
 
-def test_a_bell_that_counts_no_further_is_rung_without_a_mistake():
+def test_signalling_saturated_eventfd_is_harmless():
     eventfd = os.eventfd(0, os.EFD_NONBLOCK)
     os.eventfd_write(eventfd, 2**64 - 2)
     add_to(eventfd)
@@ -41,7 +41,7 @@ def test_a_bell_that_counts_no_further_is_rung_without_a_mistake():
     os.close(eventfd)
 
 
-def test_a_note_of_any_table_wakes_readers_that_sleep():
+def test_change_in_any_table_wakes_sleeping_readers():
     ring = ChangeRing.create(None, 64)
     eventfds = [os.eventfd(0, os.EFD_NONBLOCK) for _ in range(3)]
     readers = Readers(ring, eventfds)
@@ -57,7 +57,7 @@ def test_a_note_of_any_table_wakes_readers_that_sleep():
     assert not is_readable(eventfds[1])
 
 
-def test_a_table_rests_until_it_changes_or_something_is_due(child):
+def test_table_is_skipped_until_it_changes_or_a_record_is_due(child):
     table = child.tables.location
     rest = Rest(child, table)
     assert rest.is_over(NOW)
@@ -71,14 +71,14 @@ def test_a_table_rests_until_it_changes_or_something_is_due(child):
     assert rest.is_over(NOW + 61)
 
 
-def test_a_turn_comes_for_news_once_and_wakes_who_follows_its_changes(child):
+def test_wakeup_causes_one_iteration_which_wakes_change_readers(child):
     def turn(now: float, wall_ms: int) -> int:
         turns.append(now)
         if len(turns) == 1:
             assert ring.announce_sleep(0, ring.head)
             ring.note(6, b"key"), add_to(news)
         elif len(turns) == 3:
-            add_to(child.parent_fd), add_to(news)  # which does not keep it
+            add_to(child.parent_fd), add_to(news)  # a pending wakeup does not delay the exit
         return 20
 
     turns, ring = [], child.tables.changes
@@ -92,7 +92,7 @@ def test_a_turn_comes_for_news_once_and_wakes_who_follows_its_changes(child):
 
 
 @pytest.mark.parametrize("has_news", [True, False])
-def test_a_sleep_ends_by_news_or_in_time_for_a_sign_of_life(child, has_news, monkeypatch):
+def test_sleep_ends_on_wakeup_or_in_time_for_heartbeat(child, has_news, monkeypatch):
     def turn(now: float, wall_ms: int) -> int:
         if turns:
             add_to(child.stop_fd)

@@ -1,4 +1,4 @@
-"""How events reach a web server that refuses some, sends elsewhere, or stays away."""
+"""Tests for webhook delivery to a server that rejects events, redirects or is down."""
 
 from __future__ import annotations
 
@@ -32,11 +32,12 @@ TURNS = 60
 
 
 class Receiver:
-    """A web server that answers by what it gets."""
+    """Webhook receiver whose response status depends on the events posted."""
 
     def __init__(self) -> None:
         self.answer: Callable[[list[dict[str, Any]]], int] = lambda _: 200
-        self.asked: list[tuple[str, str, int]] = []  # path, id and events of each request
+        # path, webhook ID and event count of each request
+        self.asked: list[tuple[str, str, int]] = []
         self.taken: list[int] = []
 
     async def serve(self, request: web.Request) -> web.Response:
@@ -62,7 +63,7 @@ def receiver() -> Receiver:
 
 @pytest.fixture
 def send(child, receiver) -> Callable[[int], Webhook]:
-    """Let the sender make so many attempts."""
+    """Return a function that lets the sender make a given number of attempts."""
 
     async def play(turns: int) -> Webhook:
         app = web.Application()
@@ -90,7 +91,7 @@ def counted(child, column: int) -> int:
 
 
 @pytest.mark.parametrize("status", [400, 413, 422])
-def test_one_event_that_is_refused_stops_no_other(child, outbox, receiver, send, lines, status):
+def test_one_rejected_event_does_not_block_others(child, outbox, receiver, send, lines, status):
     add(outbox, range(1, 41))
     outbox.add(b"%032x" % 41, b'{"type":"poison"}')
     add(outbox, range(42, 61))
@@ -98,14 +99,15 @@ def test_one_event_that_is_refused_stops_no_other(child, outbox, receiver, send,
     send(TURNS)
     assert sorted(set(receiver.taken)) == [each for each in range(1, 61) if each != 41]
     assert outbox.backlog == 0
-    assert [count for _, _, count in receiver.asked[-4:]] == [2, 4, 8, 4]  # more again
+    # the batch size grows again
+    assert [count for _, _, count in receiver.asked[-4:]] == [2, 4, 8, 4]
     assert (counted(child, WEBHOOK_EVENTS), counted(child, WEBHOOK_DROPPED)) == (59, 1)
     assert any(f"event refused by the webhook id={41:032x} code={status}" in each for each in lines)
 
 
-def test_nor_do_many_in_a_row(child, outbox, receiver, send):
+def test_many_rejected_events_in_a_row_do_not_block_others(child, outbox, receiver, send):
     def answer(events: list[dict[str, Any]]) -> int:
-        if receiver.taken:  # from now on the newest is no better
+        if receiver.taken:  # from now on the newest event is rejected too
             add(outbox, range(99, 100), b'{"type":"expired"}')
         return 422 if any(each["type"] == "expired" for each in events) else 200
 
@@ -118,7 +120,7 @@ def test_nor_do_many_in_a_row(child, outbox, receiver, send):
 
 
 @pytest.mark.parametrize(("events", "halves", "others"), [(5, [5, 2], 4), (12, [12, 6, 3], 10)])
-def test_a_refused_batch_is_halved_and_then_nine_more_and_the_newest_are_tried(
+def test_rejected_batch_is_halved_then_single_events_are_probed(
     outbox, receiver, send, events, halves, others
 ):
     add(outbox, range(events))
@@ -127,7 +129,7 @@ def test_a_refused_batch_is_halved_and_then_nine_more_and_the_newest_are_tried(
     assert [count for _, _, count in receiver.asked] == halves + [1] * (1 + others)
 
 
-def test_a_redirection_is_no_proof_that_others_are_taken(child, outbox, receiver, send):
+def test_redirect_does_not_count_as_acceptance(child, outbox, receiver, send):
     add(outbox, range(1, 3))
     receiver.answer = lambda events: 400 if events[0]["number"] == 1 else 307
     send(2)
@@ -135,7 +137,7 @@ def test_a_redirection_is_no_proof_that_others_are_taken(child, outbox, receiver
     assert {path for path, _, _ in receiver.asked} == {"/events"}
 
 
-def test_an_event_that_was_refused_in_a_bad_moment_is_sent_again(child, outbox, receiver, send):
+def test_transiently_rejected_event_is_resent(child, outbox, receiver, send):
     add(outbox, range(1, 3))
     receiver.answer = lambda _: 400 if len(receiver.asked) < 3 else 200
     send(5)
@@ -145,14 +147,15 @@ def test_an_event_that_was_refused_in_a_bad_moment_is_sent_again(child, outbox, 
 
 
 @pytest.mark.parametrize("status", [302, 400, 401, 404, 500, 503])
-def test_who_refuses_everything_loses_nothing(child, outbox, receiver, send, status):
+def test_no_event_is_dropped_while_server_rejects_everything(child, outbox, receiver, send, status):
     add(outbox, range(1, 41))
     receiver.answer = lambda _: status
     began = time.monotonic()
     webhook = send(TURNS)
     assert (webhook.pause_s, webhook.again_at >= began + 60) == (60, True)
-    assert {path for path, _, _ in receiver.asked} == {"/events"}  # redirections lead nowhere
-    assert len({name for _, name, count in receiver.asked if count == 1}) < 12  # the same each time
+    assert {path for path, _, _ in receiver.asked} == {"/events"}  # redirects are not followed
+    # the same events are probed each time
+    assert len({name for _, name, count in receiver.asked if count == 1}) < 12
     receiver.answer = lambda _: 200
     receiver.taken.clear()
     send(9)
@@ -160,7 +163,7 @@ def test_who_refuses_everything_loses_nothing(child, outbox, receiver, send, sta
     assert counted(child, WEBHOOK_DROPPED) == 0
 
 
-def test_who_answers_again_is_asked_at_once_the_next_time(child, outbox, receiver, send, lines):
+def test_backoff_is_reset_when_server_recovers(child, outbox, receiver, send, lines):
     add(outbox, range(1, 41))
     receiver.answer = lambda _: 503 if len(receiver.asked) < 10 else 200
     assert [send(turns).pause_s for turns in (1, 2, 3, 4)] == [1, 2, 4, 0]
@@ -175,12 +178,14 @@ def until_it_rests(sender: Webhook, monkeypatch: pytest.MonkeyPatch) -> Awaitabl
         with pytest.raises(TypeError):
             await sender.serve()
 
-    monkeypatch.setattr(webhook, "LOOK_S", None)  # so that its first rest is its end
+    monkeypatch.setattr(webhook, "LOOK_S", None)  # makes the first sleep raise, which ends the loop
     return serve()
 
 
 @pytest.mark.parametrize("accepts", [False, True])
-def test_who_is_away_or_silent_is_left_alone(child, outbox, monkeypatch, lines, accepts):
+def test_unreachable_or_unresponsive_server_causes_backoff(
+    child, outbox, monkeypatch, lines, accepts
+):
     monkeypatch.setattr(webhook, "ANSWER_S", 0.02)
     monkeypatch.setattr(webhook, "SHORTEST_S", 60.0)
     add(outbox, range(1, 3))
@@ -195,7 +200,7 @@ def test_who_is_away_or_silent_is_left_alone(child, outbox, monkeypatch, lines, 
     assert 'webhook fails code="no answer"' in lines[-1]
 
 
-def test_batch_follows_batch_each_signed_as_the_manual_says(child, outbox, monkeypatch):
+def test_consecutive_batches_are_signed_as_documented(child, outbox, monkeypatch):
     key, asked = b"0123456789abcdef", []
 
     async def serve(request: web.Request) -> web.Response:
@@ -220,13 +225,13 @@ def test_batch_follows_batch_each_signed_as_the_manual_says(child, outbox, monke
     assert (asked, outbox.backlog) == ([(True, "application/json", {})] * 3, 0)
 
 
-def test_a_file_that_is_just_being_made_is_waited_for(child, monkeypatch, lines):
+def test_outbox_file_being_created_is_waited_for(child, monkeypatch, lines):
     (child.config.node.runtime_dir / WEBHOOK).write_bytes(bytes(8_192))
     asyncio.run(until_it_rests(Webhook(child), monkeypatch))
     assert "events cannot be read" in lines[-1]
 
 
-def test_what_found_no_room_is_counted(child, outbox, receiver, send, lines):
+def test_events_lost_to_full_outbox_are_counted(child, outbox, receiver, send, lines):
     add(outbox, range(9_000), b'{"type":"%b"}' % (b"x" * 200))
     waiting = [each.number for each in outbox.waiting(9_000)]
     assert 1_000 < len(waiting) < 8_000
@@ -239,7 +244,7 @@ def test_what_found_no_room_is_counted(child, outbox, receiver, send, lines):
     )
 
 
-def test_a_batch_is_no_larger_than_a_web_server_takes(child):
+def test_batch_size_is_limited_in_bytes(child):
     path = str(child.config.node.runtime_dir / WEBHOOK)
     Outbox.create(path, 4 << 20).close()
     outbox = Outbox.own(path)
@@ -251,8 +256,8 @@ def test_a_batch_is_no_larger_than_a_web_server_takes(child):
     assert [each.number for each in Webhook(child).next_batch(outbox)] == [31], "but never empty"
 
 
-def test_a_smaller_batch_holds_from_the_reload_on(child, outbox):
-    """The larger ones may be why the web server fails."""
+def test_reload_reduces_batch_size_at_once(child, outbox):
+    """Large batches may be the reason why the server fails."""
     add(outbox, range(9))
     sender = Webhook(child)
     child.config = child.config.model_copy(update={"webhook": WebhookSettings(batch=4)})
@@ -266,14 +271,14 @@ def test_the_same_events_have_the_same_id_whenever_they_are_sent():
     assert len(first["webhook-id"]) == len("msg_") + 32, "or a receiver drops others as known"
 
 
-def test_a_file_that_was_made_anew_is_taken_up(child, outbox):
+def test_recreated_outbox_file_is_reopened(child, outbox):
     webhook = Webhook(child)
     assert webhook.open()
     first = webhook.outbox
     assert webhook.open()
     assert webhook.outbox is first
     path = child.config.node.runtime_dir / WEBHOOK
-    path.rename(path.with_suffix(".old"))  # its number is not given again
+    path.rename(path.with_suffix(".old"))  # rename, so that the inode number is not reused
     assert not webhook.open()
     Outbox.create(str(path), SMALLEST).close()
     assert webhook.open()

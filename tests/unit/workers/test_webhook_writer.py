@@ -1,4 +1,4 @@
-"""What is told to a web server, and what is not."""
+"""Tests for which events are queued for the webhook."""
 
 from __future__ import annotations
 
@@ -70,10 +70,10 @@ def test_each_kind_has_the_fields_that_the_manual_names(keeper):
     assert found["call_failed"]["data"]["callee"] == "sip:" + BOB.decode()
 
 
-def test_what_is_told_twice_or_by_another_node_is_told_once(child, keeper):
+def test_duplicate_event_is_queued_once_and_peer_event_not_at_all(child, keeper):
     event = Event(EventKind.REGISTERED, NOW_MS, ALICE)
     keeper.keep(event)
-    keeper.keep(event)  # by a process that was killed before it could say that it had done so
+    keeper.keep(event)  # repeated by a process that was killed before acknowledging it
     keeper.keep(event._replace(who=BOB, node=9))
     for later in (5, 6):
         child.log.keep(event._replace(at_ms=NOW_MS + later))
@@ -82,19 +82,19 @@ def test_what_is_told_twice_or_by_another_node_is_told_once(child, keeper):
 
 
 @pytest.mark.parametrize(("failures", "types"), [(PATIENCE, ["moved"]), (PATIENCE + 1, [])])
-def test_what_happened_waits_for_its_file_but_not_for_ever(child, keeper, lines, failures, types):
-    before, keeper = keeper, HistoryKeeper(child)  # a version before still writes there
+def test_events_wait_limited_time_for_outbox_file(child, keeper, lines, failures, types):
+    before, keeper = keeper, HistoryKeeper(child)  # a previous version still holds the file
     child.log.keep(Event(EventKind.MOVED, NOW_MS, ALICE))
     for number in range(failures):
         keeper.tick(AGAIN_S * number, NOW_MS), keeper.tick(AGAIN_S * number + 1, NOW_MS)
-        before.close()  # the history is free by now
+        before.close()  # the history file is free now
     before.webhook.outbox.close()
     keeper.tick(AGAIN_S * failures, NOW_MS)
     assert [each["type"] for each in told(keeper)] == types
     assert sum("no events for the webhook reason=" in line for line in lines) == failures
 
 
-def test_a_history_that_cannot_be_had_keeps_the_web_server_waiting_for_a_minute(child, keeper):
+def test_unavailable_history_delays_webhook_for_at_most_a_minute(child, keeper):
     keeper.webhook.outbox.close()
     later, found = HistoryKeeper(child), []
     child.log.keep(Event(EventKind.REFUSED, NOW_MS, ALICE, code=403))
@@ -104,8 +104,8 @@ def test_a_history_that_cannot_be_had_keeps_the_web_server_waiting_for_a_minute(
     assert found == [0] * 60 + [1] * 2
 
 
-def test_what_the_timekeeper_sees_before_its_files_are_open_waits_for_them(child, keeper):
-    """In its first second, or while a version before writes there."""
+def test_events_before_files_are_open_are_kept(child, keeper):
+    """This happens in the timekeeper's first second, or while a previous version holds them."""
     keeper.close(), keeper.webhook.outbox.close()
     keeper = HistoryKeeper(child)
     keeper.keep(Event(EventKind.GATEWAY_DOWN, NOW_MS, b"north"))
@@ -113,7 +113,7 @@ def test_what_the_timekeeper_sees_before_its_files_are_open_waits_for_them(child
     assert [each["type"] for each in told(keeper)] == ["gateway_down"]
 
 
-def test_nodes_that_see_a_phone_run_out_tell_it_once(child, keeper):
+def test_expiry_seen_by_several_nodes_is_reported_once(child, keeper):
     for number in (7, 9):
         node = child.config.node.model_copy(update={"id": number})
         child.config = child.config.model_copy(update={"node": node})
@@ -122,7 +122,7 @@ def test_nodes_that_see_a_phone_run_out_tell_it_once(child, keeper):
     assert [each["type"] for each in told(keeper)] == ["expired", "unregistered", "unregistered"]
 
 
-def test_strangers_displace_nobody(child, keeper):
+def test_flood_of_rejections_evicts_no_other_events(child, keeper):
     refusal = Event(EventKind.REFUSED, NOW_MS, ALICE, source=b"203.0.113.8:5060", code=401)
     for number in range(MOST_REFUSALS):
         keeper.keep(Event(EventKind.MOVED, NOW_MS, b"%d@x" % number))
@@ -144,7 +144,7 @@ NOTED = {"colour": "green", "size": "small"}
 
 @pytest.fixture
 def calls(child, config, log, tmp_path):
-    """A server that tracks calls, and writes two variables of each into its record."""
+    """Yield a server that tracks dialogs and writes two variables into each CDR."""
     (folder := tmp_path / "calls").mkdir()
     dialog = {"enabled": True, "cdr_file": str(folder / "cdr"), "cdr_variables": [*NOTED]}
     dialog["capacity"] = 100
@@ -161,7 +161,7 @@ def calls(child, config, log, tmp_path):
 
 
 class Node:
-    """A worker with calls, and a timekeeper that tells of them."""
+    """A worker's dialog tracker, with a timekeeper that queues call events."""
 
     def __init__(self, child):
         self.history, self.tracker = HistoryKeeper(child), tracker_of(child, HybridClock())
@@ -175,7 +175,7 @@ class Node:
         return call
 
     def told(self):
-        """Of which events, and when they were."""
+        """Return the type and time offset of each queued event."""
         return [(each["type"], each["time"] * 1_000 - NOW_MS) for each in told(self.history)]
 
 
@@ -186,7 +186,7 @@ def node(calls):
     return node
 
 
-def test_an_answered_call_is_told_once_and_its_record_is_written(calls, node):
+def test_answered_call_is_reported_once_and_cdr_is_written(calls, node):
     node.keeper.follow(0.0, NOW_MS)
     call = node.call(is_answered=False)
     call.set_variable(b"colour", b"green")
@@ -215,17 +215,17 @@ def test_an_answered_call_is_told_once_and_its_record_is_written(calls, node):
     ("is_answered", "looked_ms", "wanted", "events"),
     [
         (True, LATE_MS - 1, EVENTS, [("call_started", 0), ("call_ended", 500)]),
-        (True, LATE_MS, EVENTS, [("call_ended", 500)]),  # a look has told of its begin
+        (True, LATE_MS, EVENTS, [("call_ended", 500)]),  # an earlier scan has reported its start
         (True, 0, ("call_ended",), [("call_ended", 500)]),
         (True, 0, ("call_started",), [("call_started", 0)]),
         (False, 0, ("call_failed",), [("call_failed", 500)]),
-        (False, -NOW_MS, EVENTS, [("call_failed", 500)]),  # nobody has looked yet
+        (False, -NOW_MS, EVENTS, [("call_failed", 500)]),  # no scan has run yet
     ],
 )
-def test_a_short_call_waits_until_it_can_be_told(
+def test_short_call_is_kept_until_its_events_are_queued(
     calls, lines, is_answered, looked_ms, wanted, events
 ):
-    """Also where nobody else wants to know of it."""
+    """This holds even when nothing else needs the ended dialog."""
     calls.config = with_one(calls.config, "dialog", "cdr_file", None)
     calls.config = with_one(calls.config, "webhook", "events", wanted)
     calls.log = Log(LogStyle("test", 0, False), LogLevels("info"), lines.take)
@@ -245,10 +245,10 @@ def test_a_short_call_waits_until_it_can_be_told(
     [
         (EVENTS, True, [("call_started", 0)]),
         (("call_ended",), True, []),
-        (EVENTS, False, []),  # it is older than the file
+        (EVENTS, False, []),  # the call is older than the outbox file
     ],
 )
-def test_a_call_that_was_answered_while_nobody_looked_is_told_by_the_next_one(
+def test_call_answered_between_timekeepers_is_reported_by_next_one(
     calls, node, wanted, looked, events
 ):
     calls.config = with_one(calls.config, "webhook", "events", wanted)
@@ -260,8 +260,8 @@ def test_a_call_that_was_answered_while_nobody_looked_is_told_by_the_next_one(
 
 
 @pytest.mark.parametrize("fell_behind", [False, True])
-def test_a_call_is_told_though_its_writer_died_before_it_noted_the_change(calls, node, fell_behind):
-    """Or others have noted too much since."""
+def test_call_is_reported_even_if_change_notification_was_lost(calls, node, fell_behind):
+    """Either the writer crashed before notifying, or the change ring was overrun."""
     node.keeper.follow(0.0, NOW_MS)
     node.tracker.store.table.note_changes(ChangeRing.create(None, 4_096), DIALOGS)
     node.call()
@@ -274,8 +274,8 @@ def test_a_call_is_told_though_its_writer_died_before_it_noted_the_change(calls,
     assert node.told() == [("call_started", 0)]
 
 
-def test_calls_that_begin_or_end_together_are_all_told(node):
-    """Those of before the first look, and those that follow."""
+def test_calls_that_start_or_end_together_are_all_reported(node):
+    """This covers calls from before the first scan and later ones."""
     made, found = [], []
     for turn in range(2):
         made += [node.call(number=number) for number in (2 * turn, 2 * turn + 1)]
@@ -287,21 +287,21 @@ def test_calls_that_begin_or_end_together_are_all_told(node):
     assert (found, node.told()[4:]) == ([2, 4], [("call_ended", 0)] * 4)
 
 
-def test_a_damaged_record_keeps_no_other_call_from_being_told(node):
+def test_corrupt_record_does_not_block_other_calls(node):
     assert node.tracker.store.table.commit(b"damaged\0a", 0, b"no record", 2**31, 0)
     node.call()
     node.keeper.follow(0.0, NOW_MS)
     assert node.told() == [("call_started", 0)]
 
 
-def test_a_call_whose_end_has_been_told_does_not_begin_once_more(node):
-    """Its record stays for the other nodes."""
+def test_reported_ended_call_does_not_start_again(node):
+    """Its record is kept for the other nodes."""
     assert node.call().end(DialogEvent.TERMINATE, EndReason.MI_TERMINATION, 0, WRITTEN)
     node.keeper.follow(0.0, NOW_MS)
     assert node.told() == []
 
 
-def test_of_two_nodes_the_one_that_acts_tells_of_a_call(calls):
+def test_only_active_node_reports_call(calls):
     page = calls.tables.cluster = ClusterPage.create(None, 7, ["vip"])
     calls.config = with_one(calls.config, "dialog", "sharing_tag", "vip")
     node, found = Node(calls), []
@@ -315,7 +315,7 @@ def test_of_two_nodes_the_one_that_acts_tells_of_a_call(calls):
     assert found == [0, 0, 1, 1]
 
 
-def test_only_what_is_wanted_is_told(child, keeper):
+def test_only_configured_event_types_are_queued(child, keeper):
     settings = child.config.webhook.model_copy(update={"events": ("gateway_down",)})
     child.config = child.config.model_copy(update={"webhook": settings})
     for kind in EventKind:
@@ -323,7 +323,7 @@ def test_only_what_is_wanted_is_told(child, keeper):
     assert [each["data"] for each in told(keeper)] == [{"gateway": "north", "reason": "no answer"}]
 
 
-def test_events_have_as_much_room_as_the_file_says(child, keeper):
+def test_outbox_size_follows_queue_bytes(child, keeper):
     path = child.config.node.runtime_dir / WEBHOOK
     assert SMALLEST <= path.stat().st_size < 2 * SMALLEST
     keeper.webhook.outbox.close()
@@ -332,7 +332,7 @@ def test_events_have_as_much_room_as_the_file_says(child, keeper):
     assert 3 * SMALLEST <= path.stat().st_size < 4 * SMALLEST
 
 
-def test_without_a_web_server_there_is_no_file(child, keeper):
+def test_no_outbox_file_without_webhook_url(child, keeper):
     child.config = child.config.model_copy(update={"webhook": WebhookSettings()})
     keeper = HistoryKeeper(child)
     keeper.tick(0.0, NOW_MS)
@@ -343,7 +343,7 @@ def test_without_a_web_server_there_is_no_file(child, keeper):
 @pytest.mark.parametrize(
     "secret", ["geheim", "whsec_", "whsec_c2hvcnQ=", "whsec_%%%", "whsec_" + 43 * "A" + "%="]
 )
-def test_a_secret_has_to_be_one(secret):
+def test_invalid_secret_is_rejected(secret):
     with pytest.raises(ValueError, match="openssl rand"):
         WebhookSettings(secret=secret)
 

@@ -1,4 +1,4 @@
-"""A UDP worker with a real socket, whose turns and orders are in the test's hand."""
+"""Tests for a complete UDP worker on a real socket, stepped and commanded by the test."""
 
 from __future__ import annotations
 
@@ -67,7 +67,7 @@ work.every = 60, ""
 
 
 class Office:
-    """Worker 1 of two, and a phone."""
+    """UDP worker 1 of two, with a phone socket connected to it."""
 
     def __init__(self, child: Child, open: ExitStack, listeners: int = 1) -> None:
         self.phone, *ours = (
@@ -91,14 +91,14 @@ class Office:
         self.users = 0
 
     def order(self, command: WorkerCommand, left: int = 0) -> bool:
-        """Whether it stays."""
+        """Give the worker a command; return False if it then exits."""
         self.places.leave_listeners(0, left)
         self.places.order(0, command)
         self.places.announce()
         return self.worker.lifecycle.look()
 
     def ask(self, request: bytes = b"") -> list[Message]:
-        """Send a request, or register somebody else; what the phone gets."""
+        """Send `request`, or a REGISTER for a new user; return the messages the phone receives."""
         self.users += 1
         own = self.phone.getsockname()[1]
         self.phone.send(request or register(f"u{self.users}", own, domain="example.com"))
@@ -111,7 +111,7 @@ class Office:
         return answers
 
     def statistics(self) -> dict[str, int]:
-        """All that are not 0, a second later."""
+        """Advance one second and return all non-zero statistics."""
         self.worker.loop.let_time_pass(self.worker.worker.now + 1.0)
         totals = self.child.tables.slots.totals(ids.COUNT)
         return {name: count for name, count in zip(ids.NAMES, totals, strict=True) if count}
@@ -136,7 +136,7 @@ def office(child: Child) -> Iterator[Office]:
         yield Office(child, open)
 
 
-def test_it_reads_its_sockets_from_the_order_on(office):
+def test_worker_reads_sockets_once_told_to_serve(office):
     assert office.places.phase(0) is WorkerPhase.BEGINNING
     assert office.worker.layer.capacity == 3_000
     assert office.order(WorkerCommand.SERVE)
@@ -151,8 +151,8 @@ def test_it_reads_its_sockets_from_the_order_on(office):
 
 
 @pytest.mark.parametrize("is_told", [True, False])
-def test_it_serves_until_it_is_told_to_leave_or_its_supervisor_is_gone(office, is_told):
-    """Who is told sees to what has come by then; and it hears name servers, and helps others."""
+def test_worker_serves_until_told_to_leave_or_supervisor_exits(office, is_told):
+    """On LEAVE it first processes its inbox. It also handles DNS events and helps neighbours."""
     worker, child, heard, serves, beats = office.worker, office.child, [], [], []
     phone = Address.parse(b"127.0.0.1", office.phone.getsockname()[1])
     requests = [register(f"u{n}", phone.port, domain="example.com") for n in range(200)]
@@ -186,7 +186,7 @@ def test_it_serves_until_it_is_told_to_leave_or_its_supervisor_is_gone(office, i
     assert worker.lifecycle.bell.poll(0) == [] or not is_told, "else it would never sleep again"
 
 
-def test_its_process_is_up_behind_the_database_and_runs_without_the_collector(office, monkeypatch):
+def test_worker_is_ready_after_storage_and_runs_without_gc(office, monkeypatch):
     child, steps = office.child, []
     child.config = with_one(child.config, "workers", "memory_mb", 16_000)
     monkeypatch.setattr("workers.udp.process.await_storage", steps.append)
@@ -201,15 +201,15 @@ def test_its_process_is_up_behind_the_database_and_runs_without_the_collector(of
         assert os.sched_getscheduler(pid) == os.SCHED_BATCH
 
 
-def test_who_is_told_to_leave_before_it_serves_answers_nobody(office):
+def test_worker_told_to_leave_before_serving_handles_nothing(office):
     request = register("u", office.phone.getsockname()[1], domain="example.com")
     office.worker.loop.inbox.push(0, office.child.listeners[0].sockaddr, 0, request)
     office.places.order(0, WorkerCommand.LEAVE)
     assert (office.worker.serve(), office.child.tables.location.count) == (0, 0)
 
 
-def test_who_leaves_sees_to_all_that_was_handed_to_it_with_no_time(office):
-    """As what another worker found to need state, of which no batch says that it is full."""
+def test_leaving_worker_drains_inbox_messages_without_timestamp(office):
+    """Such messages, like REGISTERs handed over for state, never mark a batch as full."""
     office.worker.worker.internal_messages[99] = (heard := []).append
     for _ in range(BATCH + 1):
         send_internal(office.child, 0, 99, b"")
@@ -217,8 +217,8 @@ def test_who_leaves_sees_to_all_that_was_handed_to_it_with_no_time(office):
 
 
 @pytest.mark.parametrize("by_inbox", [False, True])
-def test_who_never_gets_to_sleep_hears_name_servers_and_engines_all_the_same(office, by_inbox):
-    """Under overload a queue stands for good; the calls that are let in need those answers."""
+def test_overloaded_worker_still_handles_dns_and_media_relay_sockets(office, by_inbox):
+    """Under overload the queue never empties, but admitted calls need those responses."""
     worker, came, heard = office.worker, [], []
 
     def another_comes(*_: object) -> bool:
@@ -242,7 +242,7 @@ def test_who_never_gets_to_sleep_hears_name_servers_and_engines_all_the_same(off
     os.close(server)
 
 
-def test_a_mistake_in_who_has_waited_for_a_name_server_does_not_end_the_worker(office):
+def test_exception_in_dns_callback_does_not_end_worker(office):
     office.worker.resolver.process = lambda *_: 1 / 0
     before = time.monotonic()
     office.worker.hear(99_999, select.EPOLLIN)
@@ -250,8 +250,8 @@ def test_a_mistake_in_who_has_waited_for_a_name_server_does_not_end_the_worker(o
     assert office.counted(ids.INTERNAL_ERRORS) == 1
 
 
-def test_a_name_server_that_is_not_running_is_given_up_at_once(child):
-    """The kernel tells that as an error of the socket, again and again until it is read."""
+def test_closed_nameserver_port_fails_lookup_at_once(child):
+    """The kernel keeps reporting the socket error until it is read."""
     settings = ResolverSettings.model_validate({"nameservers": [f"127.0.0.1:{free_port()}"]})
     child.config, found = child.config.model_copy(update={"resolver": settings}), []
     with ExitStack() as open:
@@ -265,15 +265,16 @@ def test_a_name_server_that_is_not_running_is_given_up_at_once(child):
         assert worker.poller.poll(0) == []
 
 
-def test_it_hears_whatever_others_tell_a_worker(office):
+def test_worker_has_handler_for_every_internal_message(office):
     heard = office.worker.worker.internal_messages
     to_others = {"ORDER", "ROWS", "EVENT"}
-    by_databases = {"DURABLE", "CREDENTIALS", "RELOAD_LIST"}  # and it has no connections
+    # it has neither a database nor connections
+    by_databases = {"DURABLE", "CREDENTIALS", "RELOAD_LIST"}
     unheard = {each.name for each in InternalMessage if each not in heard}
     assert unheard == to_others | by_databases | {"UNSENT", "HTTP_ANSWER"}
 
 
-def test_it_ends_a_call_when_it_is_told_to_look_and_knows_who_watches(office):
+def test_worker_ends_call_on_request_and_shares_subscription_table(office):
     office.order(WorkerCommand.SERVE)
     office.ask()
     worker, ours = office.worker.worker, b"127.0.0.1:%d" % office.phone.getpeername()[1]
@@ -292,7 +293,7 @@ def test_it_ends_a_call_when_it_is_told_to_look_and_knows_who_watches(office):
 @pytest.mark.parametrize(
     ("silent_s", "waited_s", "dropped"), [(90, 60, 1), (90, -60, 0), (-60, 60, 0), (None, 60, 0)]
 )
-def test_what_waited_long_for_a_worker_that_stood_still_is_not_acted_on_by_the_next(
+def test_replacement_worker_drops_datagrams_queued_during_stall(
     child, monkeypatch, silent_s, waited_s, dropped
 ):
     child.beaten_at = 0.0 if silent_s is None else time.monotonic() - silent_s
@@ -307,7 +308,7 @@ def test_what_waited_long_for_a_worker_that_stood_still_is_not_acted_on_by_the_n
         assert found == (1 - dropped, dropped)
 
 
-def test_each_thing_that_a_request_does_is_counted_once(office):
+def test_each_counter_is_incremented_once_per_request(office):
     office.order(WorkerCommand.SERVE)
     office.ask()
     replies = ("registrar:accepted_regs", "sl:2xx_replies", "sl:sent_replies")
@@ -316,13 +317,13 @@ def test_each_thing_that_a_request_does_is_counted_once(office):
     assert office.statistics() == dict.fromkeys(each, 1) | received
     phone = Address.parse(b"127.0.0.1", office.phone.getsockname()[1])
     second = register("second", phone.port, domain="example.com")
-    office.worker.loop.inbox.push(0, phone.sockaddr, 0, second)  # by another worker
+    office.worker.loop.inbox.push(0, phone.sockaddr, 0, second)  # handed over by another worker
     office.worker.loop.take()
     assert office.statistics() == dict.fromkeys(each, 2) | received | {"sipherd:handed_in": 1}
     assert office.counted(measures.RECEIVED_METHOD + measures.METHODS.index("REGISTER")) == 2
 
 
-def test_each_second_it_looks_at_its_load_and_who_traces(office):
+def test_worker_checks_overload_and_traces_each_second(office):
     office.worker.worker.shedder.pressure = 0.4
     office.child.tables.traces.write(encode([Trace(1, "page", PAGE)]))
     office.worker.loop.let_time_pass(1.0)
@@ -330,11 +331,11 @@ def test_each_second_it_looks_at_its_load_and_who_traces(office):
     assert office.worker.loop.traffic.tap is not None
 
 
-def test_it_works_by_the_clock_while_it_serves_and_takes_no_filter_over(office):
+def test_worker_runs_periodic_tasks_while_serving_and_clears_old_filter(office):
     worker, done = office.worker, []
     worker.works = SimpleNamespace(look=lambda: done.append("work"))
     worker.trimmer = SimpleNamespace(watch=done.append)
-    attach(office.child.sockets[0][0], program(1, 65_536))  # of a worker that was killed
+    attach(office.child.sockets[0][0], program(1, 65_536))  # left by a killed worker
     office.order(WorkerCommand.SERVE)
     worker.layer.serve(invite(), SOMEWHERE, 0, TransactionUser())
     worker.loop.take()
@@ -345,8 +346,8 @@ def test_it_works_by_the_clock_while_it_serves_and_takes_no_filter_over(office):
     assert done == [worker.layer.taken, "work", worker.layer.taken]
 
 
-def test_who_sleeps_is_woken_for_what_is_his(office):
-    """Another worker by its calls, and who follows the registrations by each."""
+def test_sleeping_processes_are_woken_for_their_work(office):
+    """Another worker is woken for its calls, and a change ring reader for each registration."""
     tables, bells = office.child.tables, [os.eventfd(0, os.EFD_NONBLOCK) for _ in range(2)]
     office.child.inbox_eventfds[1] = bells[1]
     office.child.readers.eventfds.append(bells[0])
@@ -366,7 +367,7 @@ def test_who_sleeps_is_woken_for_what_is_his(office):
         os.close(bell)
 
 
-def test_a_reload_brings_other_settings_and_another_policy(office, tmp_path):
+def test_reload_applies_new_settings_and_policy(office, tmp_path):
     def granted() -> int:
         (answer,) = office.ask()
         return int(answer.named(b"Contact")[0].rpartition(b"expires=")[2])
@@ -386,7 +387,7 @@ def test_a_reload_brings_other_settings_and_another_policy(office, tmp_path):
     assert [each.status for each in office.ask()] == [499]
 
 
-def test_whatever_a_policy_says_holds_and_the_one_before_is_let_go(office, tmp_path):
+def test_reload_applies_all_policy_features_and_releases_old_policy(office, tmp_path):
     worker, core, file = office.worker.worker, office.worker.loop.core, tmp_path / "policy.py"
     file.write_bytes(SAYS_ALL)
     office.child.script = compile_script(file)
@@ -406,7 +407,7 @@ def test_whatever_a_policy_says_holds_and_the_one_before_is_let_go(office, tmp_p
     assert (before, office.worker.old_scripts) == ({}, [])
 
 
-def test_each_policy_that_calls_still_run_by_is_let_go_after_them(office):
+def test_old_policies_are_released_after_their_last_request(office):
     worker, calls, names = office.worker, [], []
     for _ in range(2):
         calls.append(worker.script.on_request(None))
@@ -419,7 +420,7 @@ def test_each_policy_that_calls_still_run_by_is_let_go_after_them(office):
             calls.pop().close()
 
 
-def test_who_is_to_stop_refuses_what_is_new_and_says_when_it_has_no_more(office):
+def test_stopping_worker_rejects_new_requests_and_reports_when_empty(office):
     office.order(WorkerCommand.SERVE)
     assert office.ask()
     office.places.stop()
@@ -441,7 +442,7 @@ def test_who_is_to_stop_refuses_what_is_new_and_says_when_it_has_no_more(office)
     assert not office.order(WorkerCommand.LEAVE)
 
 
-def test_who_closes_two_listeners_refuses_what_comes_to_either(child):
+def test_closing_worker_rejects_requests_on_both_listeners(child):
     with ExitStack() as open:
         office, found = Office(child, open, listeners=2), []
         office.order(WorkerCommand.CLOSE, 0b11)
@@ -452,7 +453,7 @@ def test_who_closes_two_listeners_refuses_what_comes_to_either(child):
 
 
 @pytest.mark.parametrize(("left", "answers"), [(0, []), (1, [503])])
-def test_who_has_handed_over_reads_only_what_nobody_else_does(office, left, answers):
+def test_draining_worker_reads_only_listeners_left_to_it(office, left, answers):
     office.order(WorkerCommand.SERVE)
     assert office.order(WorkerCommand.DRAIN, left)
     assert [each.status for each in office.ask()] == answers
@@ -484,8 +485,8 @@ def test_who_has_handed_over_reads_only_what_nobody_else_does(office, left, answ
 
 
 @pytest.mark.parametrize("left", [0, 1])
-def test_of_two_listeners_who_has_handed_over_keeps_the_one_that_goes(child, left):
-    """What is passed back from the other one is served as ever."""
+def test_draining_worker_keeps_only_the_removed_listener(child, left):
+    """Requests passed back from the other listener are served normally."""
     with ExitStack() as open:
         office, found = Office(child, open, listeners=2), []
         for order in (WorkerCommand.SERVE, WorkerCommand.DRAIN):
@@ -500,7 +501,7 @@ def test_of_two_listeners_who_has_handed_over_keeps_the_one_that_goes(child, lef
         assert [each.status for each in office.ask()] == [200]
 
 
-def test_it_answers_what_its_neighbour_has_not_woken_for(office):
+def test_worker_answers_datagram_on_neighbours_socket(office):
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as theirs:
         theirs.bind(("127.0.0.1", 0))
         office.child.neighbours, own = [[theirs.fileno()]], office.phone.getsockname()[1]
@@ -512,7 +513,7 @@ def test_it_answers_what_its_neighbour_has_not_woken_for(office):
     assert parse(office.phone.recv(4_096)).status == 200
 
 
-def test_what_a_predecessor_keeps_goes_back_to_it(child):
+def test_draining_call_is_passed_to_predecessor(child):
     tables, child.predecessors = child.tables, {1: (4,)}
     bell = child.inbox_eventfds[1] = os.eventfd(0, os.EFD_NONBLOCK)
     tables.places.enter(0, 2, WorkerCommand.PREPARE)
@@ -532,7 +533,7 @@ def test_what_a_predecessor_keeps_goes_back_to_it(child):
 @pytest.mark.parametrize(
     ("by", "udp_bytes", "limit"), [("tcp", 900, 900), ("tcp", 0, None), ("ws", 900, None)]
 )
-def test_requests_of_as_many_bytes_still_go_by_udp(child, by, udp_bytes, limit):
+def test_udp_size_limit_applies_only_with_tcp_listener(child, by, udp_bytes, limit):
     listen = ListenSettings.model_validate({by: [f"127.0.0.1:{free_port()}"]})
     update = {"listen": listen, "streams": StreamSettings(udp_bytes=udp_bytes)}
     child.config = child.config.model_copy(update=update)
@@ -545,11 +546,12 @@ def test_requests_of_as_many_bytes_still_go_by_udp(child, by, udp_bytes, limit):
         assert worker.resolver._transports == (UDP, TCP if by == "tcp" else WS)
         assert InternalMessage.UNSENT in worker.worker.internal_messages
         flows.begin()
-        for data in (response(200).data, BYE):  # and what does not goes to the connections
+        # messages that are not sent over UDP go to the streams process
+        for data in (response(200).data, BYE):
             worker.layer.send(data, address_by(SOMEWHERE, TCP), STREAM_LISTENERS)
         worker.loop.flush()
         assert len(child.streams.mailboxes[0].inbox.pop(9)) == 2
-        for data in (response(200).data, BYE):  # by a connection that has ended
+        for data in (response(200).data, BYE):  # over a closed connection
             worker.layer.send(data, address_by(SOMEWHERE, WS, 7), STREAM_LISTENERS)
         worker.loop.flush()
         byes = measures.SENT_METHOD + measures.METHODS.index("BYE")
@@ -557,7 +559,7 @@ def test_requests_of_as_many_bytes_still_go_by_udp(child, by, udp_bytes, limit):
     child.streams.stop_listening()
 
 
-def test_what_the_kernel_drops_after_a_hand_over_is_counted_by_others(office):
+def test_kernel_drops_after_handover_are_not_counted_here(office):
     def overflow() -> int:
         for _ in range(9):
             office.phone.send(bytes(2_000))
@@ -565,7 +567,7 @@ def test_what_the_kernel_drops_after_a_hand_over_is_counted_by_others(office):
 
     with socket.socket(fileno=os.dup(office.child.sockets[0][0])) as ours:
         ours.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 1)
-    office.places.note_drops(0, 0)  # by one who died before anything was dropped
+    office.places.note_drops(0, 0)  # noted by a worker that died before any drops
     overflow()
     office.order(WorkerCommand.SERVE)
     dropped = overflow()
@@ -574,19 +576,19 @@ def test_what_the_kernel_drops_after_a_hand_over_is_counted_by_others(office):
     assert office.statistics()["sipherd:receive_drops"] == dropped
 
 
-def test_who_takes_a_dead_ones_place_counts_what_was_dropped_meanwhile(office):
+def test_replacement_worker_counts_drops_since_crash(office):
     office.places.note_drops(0, office.worker.loop.sockets[0].drops() - 5)
     office.order(WorkerCommand.SERVE)
     assert office.statistics()["sipherd:receive_drops"] == 5
 
 
 @pytest.mark.parametrize(("order", "reads"), [(WorkerCommand.REFUSE, 1), (WorkerCommand.LEAVE, 0)])
-def test_who_comes_while_the_server_stops_refuses_or_takes_nothing(office, order, reads):
+def test_worker_started_during_shutdown_rejects_or_reads_nothing(office, order, reads):
     office.order(order)
     assert [each.status for each in office.ask()] == [503] * reads
 
 
-def test_who_has_handed_over_refuses_only_what_comes_to_the_addresses_that_go(office):
+def test_draining_worker_rejects_only_on_removed_listeners(office):
     async def policy(request: SimpleNamespace) -> None:
         served.append(request.listener)
 
@@ -597,7 +599,7 @@ def test_who_has_handed_over_refuses_only_what_comes_to_the_addresses_that_go(of
     assert (served, office.counted(ids.REFUSED_STOPPING)) == ([0], 1)
 
 
-def test_a_turn_with_nothing_but_the_calls_of_others_is_counted_too(office, monkeypatch):
+def test_iteration_with_only_other_workers_calls_is_counted(office, monkeypatch):
     shards, now = office.child.tables.shards, time.monotonic()
     theirs = next(n for n in range(99) if shards.owner(hash_call_id(b"%d" % n)) == 1)
     office.order(WorkerCommand.SERVE)
@@ -609,7 +611,7 @@ def test_a_turn_with_nothing_but_the_calls_of_others_is_counted_too(office, monk
     assert office.worker.loop.heard_at == now + 0.001
 
 
-def test_what_a_busy_lock_kept_from_a_call_is_written_in_a_later_turn(office, lines):
+def test_dialog_update_blocked_by_lock_is_retried_later(office, lines):
     office.order(WorkerCommand.SERVE)
     office.ask()
     tracker, table = office.worker.worker.dialogs, office.child.tables.dialogs
@@ -626,11 +628,11 @@ def test_what_a_busy_lock_kept_from_a_call_is_written_in_a_later_turn(office, li
     assert sum("dialog state changed" in line for line in lines) == 1
 
 
-def test_who_sends_too_much_is_not_heard(office):
+def test_flooding_source_is_dropped_except_emergency_calls(office):
     office.order(WorkerCommand.SERVE)
     bans = office.worker.worker.features[Toolbox].bans
-    bans.note_wrong_password("127.0.0.1")  # which nobody is to count
-    bans.over(source_of("127.0.0.9"), 60_000)  # in the very first moment of a unit
+    bans.note_wrong_password("127.0.0.1")  # must not be counted
+    bans.over(source_of("127.0.0.9"), 60_000)  # at the very start of a sampling interval
     heard = [len(office.ask()) for _ in range(30)]
     assert heard[:9] == [1] * 9
     assert heard[-1] == 0

@@ -1,4 +1,4 @@
-"""Nodes with real tables and a registrar each, whose frames are carried by hand."""
+"""Test cluster: nodes with real tables and registrars, whose frames the test delivers."""
 
 from __future__ import annotations
 
@@ -26,11 +26,11 @@ from workers.clusterer.store import TableStore
 
 WALL = 1_700_000_000_000
 DOMAIN = b"example.com"
-LATER = 2  # than the expiry of a tombstone, and than that of no binding
+LATER = 2  # after the expiry of a tombstone, before that of any binding
 
 
 class Node:
-    """One server: its table outlives its clusterer, and may outlive the server."""
+    """One server, whose table survives its clusterer and optionally a full restart."""
 
     def __init__(self, number: int, folder: Path, units: int = 1_024) -> None:
         self.number = number
@@ -43,7 +43,7 @@ class Node:
         self.begin()
 
     def begin(self) -> None:
-        """What a supervisor does: a new ring, and clocks that know nothing."""
+        """Create a new change ring and clock, as a starting supervisor does."""
         self.ring = ChangeRing.create(None, self.units)
         self.table.note_changes(self.ring, LOCATION)
         self.clock = HybridClock()
@@ -51,7 +51,7 @@ class Node:
         self.cluster: Cluster
 
     def restart(self, keep: bool) -> None:
-        """The whole server ends and comes back, with its table or without."""
+        """Restart the whole server, keeping its table only if `keep` is true."""
         self.table.close(clean=True)
         if keep:
             self.table = LocationTable.attach(self.path)
@@ -61,13 +61,13 @@ class Node:
         self.begin()
 
     def taken(self, limit: int) -> int:
-        """How many changes the store has to tell, or LOST."""
+        """Return the number of changes that the store has to replicate, or LOST."""
         telling = self.cluster.replication.telling
         telling.begin(0)
         return self.store.take(limit, 0, telling)
 
     def users(self) -> dict[bytes, list[bytes]]:
-        """Who is registered where."""
+        """Return the contact URIs of each registered AoR."""
         found = {}
         for key, _ in [row for rows in in_parts(self.table.scan, 1_000) for row in rows]:
             targets = lookup(self.table, key, "", LATER)
@@ -78,14 +78,15 @@ class Node:
 
 
 class Pair:
-    """Nodes 1 and 2, one clock, and frames that can be held back."""
+    """Cluster of two nodes by default, with one clock and frames that can be delayed."""
 
     def __init__(self, folder: Path, nodes: int = 2, units: int = 1_024) -> None:
         self.now = 0
         self.cseq = 0
         self.nodes = {n: Node(n, folder, units) for n in range(1, nodes + 1)}
-        self.cut: set[int] = set()  # nodes that nobody hears
-        self.held: list[tuple[int, bytes]] | None = None  # DATA goes here while it is a list
+        self.cut: set[int] = set()  # nodes that are cut off from the network
+        # DATA frames are held here while this is a list
+        self.held: list[tuple[int, bytes]] | None = None
         for number in self.nodes:
             self.boot(number)
 
@@ -94,7 +95,7 @@ class Pair:
         return WALL + self.now
 
     def boot(self, number: int) -> None:
-        """A clusterer begins, with what the table has."""
+        """Start a clusterer for node `number` on its existing table."""
         node = self.nodes[number]
         node.epoch += 1
         node.store = TableStore(node.ring, [LocationAdapter(node.table)])
@@ -121,7 +122,7 @@ class Pair:
         self.nodes[target].cluster.step(data, self.now, self.wall)
 
     def release(self) -> list[Frame]:
-        """Deliver what was held back, late."""
+        """Deliver the frames that were held back, and return them."""
         held, self.held = self.held or [], None
         for target, data in held:
             self.nodes[target].cluster.step(data, self.now, self.wall)
@@ -130,7 +131,7 @@ class Pair:
     def register(
         self, number: int, user: bytes, contact: bytes, expires: int = 3_600
     ) -> RegisterResult:
-        """A REGISTER at a node, newer than any before."""
+        """Process a REGISTER with a new CSeq at node `number`."""
         self.cseq += 1
         uri = b"sip:%b@%b" % (user, DOMAIN)
         text = (
@@ -149,7 +150,7 @@ class Pair:
         return Editor(node.table, node.rules, node.clock)
 
     def sweep(self, number: int) -> int:
-        """The timekeeper's work."""
+        """Expire bindings at node `number` as the timekeeper does; return how many expired."""
         node = self.nodes[number]
         told = node.cluster.replication.horizon(self.wall)
         horizon = ExpiryHorizon(told.node, told.now_s, told.grace_s, told.before)

@@ -1,6 +1,6 @@
-"""The management commands, named and shaped as OpenSIPS' MI functions.
+"""Management commands, with the names and result formats of the OpenSIPS MI functions.
 
-Each group of commands is a module; its annotated methods say which parameters a command takes.
+Each command group is a module. A method's annotations define the command's parameters.
 """
 
 from __future__ import annotations
@@ -57,7 +57,7 @@ GROUPS: Final[tuple[type[CommandGroup], ...]] = (
 )
 
 
-# OpenSIPS 4 says dialog:list for dlg_list: the part of older names that its modules stand for.
+# OpenSIPS 4 renames dlg_list to dialog:list. This maps each module to the prefix it replaces.
 OF_MODULES: Final = {
     "b2b_logic": "b2b_",
     "clusterer": "clusterer_",
@@ -74,7 +74,7 @@ OF_MODULES: Final = {
     "uac_registrant": "reg_",
     "usrloc": "ul_",
 }
-# And its names of those that have no such part.
+# OpenSIPS 4 names of the commands that have no such prefix.
 NAMED_ANEW: Final = {
     **{name: f"core:{name}" for name in ("help", "log_level", "ps", "uptime", "version", "which")},
     **{
@@ -96,7 +96,7 @@ NAMED_ANEW: Final = {
     "sr_list_status": "status_report:status",
     "trace": "tracer:trace",
 }
-# Commands of OpenSIPS and Kamailio that are programs here.
+# OpenSIPS and Kamailio commands whose equivalent is a `sipherd` subcommand.
 ELSEWHERE: Final = {
     "reload": "sipherd reload",
     "reload_routes": "sipherd reload",
@@ -104,39 +104,39 @@ ELSEWHERE: Final = {
 }
 LIKENESS: Final = 0.7
 UNKNOWN: Final = "unknown MI command"
-STATISTICS: Final = "statistics"  # of which `help` says what they mean
+STATISTICS: Final = "statistics"  # the `help` topic that explains the statistics
 
 
 class Commands(CommandGroup):
-    """Everything `sipherd ctl` can ask for."""
+    """The registry of all commands that `sipherd ctl` can run."""
 
     def __init__(self, child: Child) -> None:
         super().__init__(child)
         self.begin_anew()
 
     def begin_anew(self) -> None:
-        """Go by the present configuration: some of them keep what they have made of it."""
+        """Recreate the command groups, because some cache state from the configuration."""
         self._commands = self.commands()
         for group in GROUPS:
             self._commands |= group(self._child).commands()
 
     def call(self, name: str, params: list[Any] | dict[str, Any]) -> Any:
-        """The result of command `name`; a CommandError says why there is none."""
+        """Run the command `name` and return its result. Raise CommandError on failure."""
         method = self._find(name)
         if method is None:
             raise CommandError(METHOD_NOT_FOUND, f"Method not found: {name}", self._instead(name))
         return invoke(method, params)
 
     def is_quick(self, name: str) -> bool:
-        """Whether others can wait for this command."""
+        """Return True if the command is fast enough to run without forking."""
         return getattr(self._find(name), "is_quick", False)
 
     def _find(self, name: str) -> Callable[..., Any] | None:
         return named(name, self._commands)
 
     def _instead(self, name: str) -> str:
-        """What somebody may have meant: Kamailio says dispatcher.list for ds_list."""
-        from difflib import get_close_matches  # no start waits for it
+        """Return a hint for an unknown command, such as ds_list for Kamailio's dispatcher.list."""
+        from difflib import get_close_matches  # imported lazily to keep startup fast
 
         if name in ELSEWHERE:
             return f"That is done by `{ELSEWHERE[name]}`."
@@ -165,7 +165,7 @@ class Commands(CommandGroup):
 
 
 def explain(subject: str = "") -> dict[str, str]:
-    """What `help` says, which takes no server."""
+    """Return the output of the `help` command. No running server is needed."""
     if subject == STATISTICS:
         return meanings()
     methods = {
@@ -185,13 +185,13 @@ def explain(subject: str = "") -> dict[str, str]:
 
 
 def named(name: str, commands: dict[str, Callable[..., Any]]) -> Callable[..., Any] | None:
-    """The command that goes by one of its names."""
+    """Return the command with this classic or OpenSIPS 4 name, or None."""
     anew = {named_anew(each): each for each in commands}
     return commands.get(anew.get(name, name.rpartition(":")[2]))
 
 
 def named_anew(name: str) -> str:
-    """What OpenSIPS 4 calls a command; one of our own keeps its name."""
+    """Return a command's OpenSIPS 4 name. Commands specific to sipherd keep their names."""
     for module, part in OF_MODULES.items():
         if name.startswith(part):
             return f"{module}:{name.removeprefix(part)}"

@@ -1,4 +1,4 @@
-"""Cached users, domains and groups of addresses, by OpenSIPS' names where it has any."""
+"""Commands for cached users, domains and address groups, named as in OpenSIPS if possible."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ GRACE_S: Final = 1.0
 
 
 class Access(CommandGroup):
-    """Commands about users, domains and addresses."""
+    """Management commands for the subscriber cache, domains, addresses and the dialplan."""
 
     # Users
 
@@ -129,7 +129,7 @@ class Access(CommandGroup):
         """List the networks of the table `address`."""
         return self._partition(whole=False)
 
-    # Numbers
+    # Dialplan
 
     @command
     def dp_reload(self) -> str:
@@ -153,10 +153,10 @@ class Access(CommandGroup):
         return {"Partitions": [{"name": "default", "Destinations": listed}]}
 
     def _reload(self, number: int) -> str:
-        """Have the first worker ask for a list; OK when the rows are there."""
+        """Make one worker reload a list from the database. Return "OK" once it is published."""
         page, place = self._tables().list_in(number)
         before = page.generation(place)
-        worker = self._child.tables.shards.owner(0)  # any that serves
+        worker = self._child.tables.shards.owner(0)  # any active worker will do
         if not send_internal(self._child, worker, InternalMessage.RELOAD_LIST, bytes((number,))):
             raise CommandError(UNAVAILABLE, "The first worker's inbox is full: try again")
 
@@ -191,7 +191,10 @@ def _is_host(entry: AddressRow) -> bool:
 
 
 def _shape(entry: AddressRow) -> dict[str, Any]:
-    """An entry as OpenSIPS' address_dump prints it: a mask of bits, or of a network an address."""
+    """Format an `address` row as address_dump does in OpenSIPS.
+
+    The mask is a bit count for a host and a netmask for a network.
+    """
     network = ip_network(f"{entry.ip}/{entry.mask}", strict=False)
     return {
         "grp": entry.group,

@@ -1,4 +1,4 @@
-"""Commands about calls whose sides are joined and moved: OpenSIPS' `b2b_*`."""
+"""Commands that bridge and transfer call legs: the OpenSIPS `b2b_*` commands."""
 
 from __future__ import annotations
 
@@ -40,37 +40,37 @@ BAD_REQUEST: Final = 400
 BUSY: Final = 409
 BRIDGE, TRIGGER = b"b2b_bridge", b"b2b_trigger_scenario"
 NO_SESSION: Final = "B2B session not found"
-BRIDGING, BRIDGED = 3, 4  # OpenSIPS' states of a session,
-CONFIRMED: Final = 1  # of a side,
-SERVER, CLIENT = 0, 1  # and whether that has called or was called
+BRIDGING, BRIDGED = 3, 4  # OpenSIPS session states
+CONFIRMED: Final = 1  # OpenSIPS leg state
+SERVER, CLIENT = 0, 1  # OpenSIPS leg types: the party is the caller, or the callee
 
 
 class Side(NamedTuple):
-    """Somebody who talks: the end of a call that is his, and its record."""
+    """One party of a B2B session: its end of the call and the dialog record."""
 
     end: End
     record: DialogRecord
 
     @property
     def key(self) -> str:
-        """His dialog, as commands take it: callid;from-tag;to-tag."""
+        """The party's dialog id as commands accept it: callid;from-tag;to-tag."""
         call_id, caller = self.end.key.split(b"\0")[:2]
         return text(b";".join([call_id, caller, self.end.tag]))
 
 
 class Party(NamedTuple):
-    """Somebody who is to be called."""
+    """A party that the B2BUA is to call."""
 
     uri: bytes
-    display: bytes  # as what he sees who calls
+    display: bytes  # caller name shown to this party
 
     def shown(self, caller: bytes) -> bytes:
-        """Who calls him."""
+        """Return the From header value that this party sees in a call from the URI `caller`."""
         return b'"%b" <%b>' % (self.display, caller) if self.display else b"<%b>" % caller
 
 
 class Bridges(TrackedCalls):
-    """Calls whose sides are moved."""
+    """Management commands that start, bridge, list and end B2B sessions."""
 
     @command
     def b2b_bridge(
@@ -139,10 +139,10 @@ class Bridges(TrackedCalls):
         self._end(self._session(key), b"")
         return "OK"
 
-    # -- inside -------------------------------------------------------------------------------
+    # -- Internals ----------------------------------------------------------------------------
 
     def _session(self, name: str) -> Dialog:
-        """The call that is named as any, or by callid;from-tag;to-tag of one of its sides."""
+        """Return the live dialog for a dialog id or for callid;from-tag;to-tag of either leg."""
         call_id, *tags = name.encode().split(b";")
         if len(tags) != 2:
             found = self._named(name)
@@ -157,7 +157,7 @@ class Bridges(TrackedCalls):
         return found
 
     def _sides(self, dialog: Dialog) -> list[Side]:
-        """Who talks to whom, first who was there before; empty: nobody does."""
+        """Return the two connected parties, the older leg first, or [] if not connected."""
         record, joint = dialog.record(), joint_in(dialog.payload)
         if joint is None:
             tag = next((leg.tag for leg in record.callees if leg.is_confirmed), None)
@@ -174,9 +174,9 @@ class Bridges(TrackedCalls):
         return sorted(sides, key=lambda side: (side.record.created_ms, side.record.counter))
 
     def _move(self, leaver: End, target: bytes, music: bytes) -> None:
-        """Write into the record who is to be called, then tell the worker.
+        """Store a transfer of `leaver`'s peer to `target` in the dialog and notify the worker.
 
-        Should that one not hear it, the timekeeper tells it again.
+        If the notification is lost, the timekeeper repeats it.
         """
         dialog, now = self._tracker().open(leaver.key), self._tracker().store.wall
         plan = plan_of(leaver, target, secrets.token_hex(8).encode(), BRIDGE)
@@ -194,7 +194,7 @@ class Bridges(TrackedCalls):
         send_to_owner(self._child, dialog.call_id, InternalMessage.DIALOG, dialog.key)
 
     def _start(self, first: Party, second: Party, variables: dict[bytes, bytes]) -> None:
-        """Make the record of a call to the first one, then tell the worker."""
+        """Create the dialog record for a call to the first party and notify the worker."""
         chances = secrets.token_hex(8).encode(), secrets.token_hex(8).encode()
         asks = self._child.config.dialog.renegotiate
         dialog = begin_call(self._tracker(), first, second, variables, chances, asks)
@@ -211,9 +211,10 @@ def begin_call(
     chances: tuple[bytes, bytes],
     asks: bool = False,
 ) -> Dialog | None:
-    """The record of a call that a worker is to make; None: there is no room for it.
+    """Create the dialog record for a call that a worker will originate.
 
-    `chances` name the calls to both. With `asks` the second one answers what the first one offers.
+    `chances` holds a random token for the call to each party. With `asks`, the second party answers
+    the first party's SDP offer. Return None if there is no capacity for the call.
     """
     invite = first_invite(first, second, chances[0])
     dialog = tracker.create(parse(invite), b"", at.JOINT)
@@ -238,7 +239,7 @@ def begin_call(
 
 
 def party(parameter: str, said: str) -> Party:
-    """Who is to be called, as OpenSIPS has it: an id, a URI, and what he sees as the caller."""
+    """Parse an OpenSIPS entity parameter: an id, a URI and the caller name to display."""
     name, _, rest = said.partition(",")
     uri, _, display = rest.partition(",")
     if not name.strip():
@@ -251,7 +252,7 @@ def party(parameter: str, said: str) -> Party:
 
 
 def first_invite(first: Party, second: Party, chance: bytes) -> bytes:
-    """The call to the first one: from the second, whom he is to talk to."""
+    """Build the INVITE to the first party, with the second party as the caller."""
     lines = [
         b"INVITE %b SIP/2.0" % first.uri,
         b"Via: SIP/2.0/UDP invalid;branch=z9hG4bK%b" % chance,
@@ -268,7 +269,7 @@ def first_invite(first: Party, second: Party, chance: bytes) -> bytes:
 
 
 def callable_uri(said: str) -> bytes:
-    """A URI that an INVITE can be for."""
+    """Validate a Request-URI for an INVITE and return it, or raise CommandError."""
     try:
         uri = parse_uri(said.encode())
     except BadMessage:
@@ -280,7 +281,7 @@ def callable_uri(said: str) -> bytes:
 
 
 def session_shape(sides: list[Side]) -> dict[str, Any]:
-    """One entry of `b2b_list`."""
+    """Format one session for the output of `b2b_list`."""
     first = sides[0].record
     shapes = [side_shape(index, side, sides[1 - index]) for index, side in enumerate(sides)]
     return {
@@ -297,7 +298,7 @@ def session_shape(sides: list[Side]) -> dict[str, Any]:
 
 
 def side_shape(index: int, side: Side, peer: Side) -> dict[str, Any]:
-    """One who talks."""
+    """Format one party of a session for the output of `b2b_list`."""
     return {
         "index": index,
         "key": side.key,

@@ -1,4 +1,4 @@
-"""Commands about other nodes: OpenSIPS' `clusterer_*`, `ul_cluster_sync`, `dlg_cluster_sync`."""
+"""Cluster commands: the OpenSIPS `clusterer_*`, `ul_cluster_sync` and `dlg_cluster_sync`."""
 
 from __future__ import annotations
 
@@ -21,18 +21,19 @@ from workers.runtime.child import Child
 from workers.runtime.internal_messages import InternalMessage
 
 PATIENCE_S: Final = 8.0
-STALE_S: Final = 10.0  # it is slow until then, on a busy machine; later it hangs, and is replaced
+# below this the clusterer may just be slow; above it, it is hung and gets replaced
+STALE_S: Final = 10.0
 NO_CLUSTER: Final = "This node is in no cluster: give [cluster] a bind and peers"
 SILENT: Final = "The clusterer does not answer"
 
 
 class Clusters(CommandGroup):
-    """What this node knows of others, and what it is told to do about them."""
+    """Management commands that show and change this node's cluster state."""
 
     def __init__(self, child: Child) -> None:
         super().__init__(child)
 
-    # -- what is known -----------------------------------------------------------------------------
+    # -- Status ------------------------------------------------------------------------------------
 
     @at_once
     @command
@@ -70,7 +71,7 @@ class Clusters(CommandGroup):
         """List the sharing tags, and whether this node acts for each."""
         return [tag for tags in self._each("tags") for tag in tags]
 
-    # -- what is to be done ------------------------------------------------------------------------
+    # -- Actions -----------------------------------------------------------------------------------
 
     @command
     def clusterer_set_status(self, cluster_id: int, status: int, node_id: int = 0) -> str:
@@ -109,7 +110,7 @@ class Clusters(CommandGroup):
         """Compare the calls with the other nodes', and mend what differs."""
         return self._order("synchronize", table=table_ids.DIALOGS)
 
-    # -- the clusterer -----------------------------------------------------------------------------
+    # -- Communication with the clusterer process --------------------------------------------------
 
     def _each(self, part: str) -> list[Any]:
         return [each[part] for each in self._known()["clusters"]]
@@ -125,7 +126,7 @@ class Clusters(CommandGroup):
         return known
 
     def _order(self, name: str, **arguments: Any) -> str:
-        """Leave an order with the clusterer, and wait for its answer on the page."""
+        """Send a command to the clusterer and wait for the result on its status page."""
         self._known()
         number = time.time_ns()
         message = orjson.dumps({"number": number, "name": name, "arguments": arguments})

@@ -1,6 +1,6 @@
-"""What a management command is: a method marked `@command`, its parameters, its refusals.
+"""The basis of management commands: `@command`, parameter conversion and errors.
 
-Values come as JSON or, from `sipherd ctl`, as text, and are made what the annotation asks.
+Values arrive as JSON, or as text from `sipherd ctl`, and are converted to the annotated type.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ LOOK_MS: Final = 5
 SCAN_BATCH: Final = 200
 HELP: Final = "`help` lists the commands, `help NAME` explains one."
 
-YES: Final = {"1", "2", "yes", "y", "on", "true", "brief", "full"}  # 2 is OpenSIPS' for gateways
+YES: Final = {"1", "2", "yes", "y", "on", "true", "brief", "full"}  # OpenSIPS uses 2 for gateways
 NO: Final = {"0", "no", "n", "off", "false", ""}
 
 Function = TypeVar("Function", bound=Callable[..., Any])
@@ -35,7 +35,7 @@ Found = TypeVar("Found")
 
 
 class CommandError(Exception):
-    """A refusal: a JSON-RPC error with `code`, its text, and what to do instead as its `data`."""
+    """A failed command: a JSON-RPC error with a `code`, a message and advice as its `data`."""
 
     def __init__(self, code: int, text: str, advice: str = "") -> None:
         super().__init__(text)
@@ -50,19 +50,19 @@ def command(function: Function) -> Function:
 
 
 def at_once(function: Function) -> Function:
-    """Mark a command that takes no time, however much there is; others run in forks (forks.py)."""
+    """Mark a command as fast at any table size. All other commands run in a forked process."""
     function.is_quick = True  # type: ignore[attr-defined]
     return function
 
 
 class CommandGroup:
-    """Commands of one subject; `child` is the process that answers them."""
+    """Base class for related commands. `child` is the process that runs them."""
 
     def __init__(self, child: Child) -> None:
         self._child = child
 
     def commands(self) -> dict[str, Callable[..., Any]]:
-        """The commands of this group by name."""
+        """Return this group's commands by name."""
         return {
             name: method
             for name, method in inspect.getmembers(self, inspect.ismethod)
@@ -70,15 +70,15 @@ class CommandGroup:
         }
 
     def _records(self, table: Table) -> Iterator[tuple[bytes, bytes]]:
-        """Every record of a shared table; this process goes on giving signs of life meanwhile."""
+        """Iterate over all records of a shared table, updating the heartbeat between batches."""
         for records in in_parts(table.scan, SCAN_BATCH):
             yield from records
             self._child.beat()
 
     def _await(self, look: Callable[[], Found | None], seconds: float) -> Found | None:
-        """What `look` finds within its time; None: nothing. This process beats meanwhile.
+        """Poll `look` until it returns a value, updating the heartbeat meanwhile.
 
-        A server that stops waits for nothing.
+        Return None on timeout, or at once if the server is shutting down.
         """
         deadline = time.monotonic() + seconds
         while time.monotonic() < deadline and not self._child.tables.places.stopping:
@@ -91,7 +91,7 @@ class CommandGroup:
 
 
 def invoke(method: Callable[..., Any], params: list[Any] | dict[str, Any]) -> Any:
-    """Call a command with parameters as they came; a CommandError says what is wrong with them."""
+    """Convert raw parameters and call a command. Raise CommandError if they are invalid."""
     signature = inspect.signature(method, eval_str=True)
     try:
         if isinstance(params, list):
@@ -109,12 +109,12 @@ def invoke(method: Callable[..., Any], params: list[Any] | dict[str, Any]) -> An
 
 
 def text(value: bytes) -> str:
-    """Bytes of a message as JSON can hold them."""
+    """Decode message bytes for JSON output, escaping invalid UTF-8."""
     return value.decode("utf-8", "backslashreplace")
 
 
 def _parted(params: list[Any], names: list[str]) -> tuple[list[Any], dict[str, Any]]:
-    """Values in their order, and those behind them that say their names: alice count=5."""
+    """Split parameters into positional values and trailing name=value pairs: alice count=5."""
     for at in range(min(len(params), len(names))):
         said = [str(word).partition("=")[::2] for word in params[at:]]
         if all(name in names[at:] and value for name, value in said):
@@ -124,7 +124,7 @@ def _parted(params: list[Any], names: list[str]) -> tuple[list[Any], dict[str, A
 
 
 def _gathered(params: list[Any], signature: inspect.Signature) -> list[Any]:
-    """Plain values in order; what is left over belongs to a last parameter that is a list."""
+    """Merge surplus positional values into the last parameter if that parameter is a list."""
     takes = [parameter.annotation for parameter in signature.parameters.values()]
     last = len(takes) - 1
     if last < 0 or len(params) <= len(takes) or takes[last] not in {list[str], list[str] | None}:
@@ -134,7 +134,7 @@ def _gathered(params: list[Any], signature: inspect.Signature) -> list[Any]:
 
 
 def typed(key: str, value: Any, wanted: Any) -> Any:
-    """`value` as its parameter wants it: the command line knows only text."""
+    """Convert `value` to a parameter's annotated type, as the command line sends only text."""
     if isinstance(wanted, UnionType) and wanted not in _READERS:
         if value is None:
             return None
@@ -150,7 +150,7 @@ def typed(key: str, value: Any, wanted: Any) -> Any:
 
 def _whole(value: Any) -> int:
     found: int = int(str(value), 0) if not isinstance(value, bool) else value
-    if not -(1 << 63) <= found < 1 << 64:  # what the JSON between processes holds
+    if not -(1 << 63) <= found < 1 << 64:  # the integer range of the JSON sent between processes
         raise OverflowError
     return found
 
@@ -170,7 +170,7 @@ def _truth(value: Any) -> bool:
 
 
 def _text(value: Any) -> str:
-    if isinstance(value, list | dict):  # `sipherd ctl` takes a text that spells one for it
+    if isinstance(value, list | dict):  # `sipherd ctl` has parsed text that looks like JSON
         return json.dumps(value, ensure_ascii=False)
     return "" if value is None else str(value)
 
@@ -180,7 +180,7 @@ def _words(value: Any) -> list[str]:
         return []
     if isinstance(value, str):
         return value.replace(",", " ").split()
-    if isinstance(value, dict):  # as PHP writes a list with names
+    if isinstance(value, dict):  # PHP encodes an associative array as an object
         return [f"{name}={each}" for name, each in value.items()]
     return [str(each) for each in value] if isinstance(value, list) else [str(value)]
 

@@ -1,4 +1,4 @@
-"""Commands about the server itself: its processes, its log, its statistics."""
+"""Commands for the server itself: processes, log levels, statistics and connections."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from workers.system.version import VERSION
 
 
 class Core(CommandGroup):
-    """Processes, log levels, statistics."""
+    """Management commands for processes, log levels and statistics."""
 
     def __init__(self, child: Child) -> None:
         super().__init__(child)
@@ -74,7 +74,10 @@ class Core(CommandGroup):
         }
 
     def _duty_of(self, place: int) -> dict[str, Any]:
-        """Of a worker: its generation, what it is at, and what it still has under way."""
+        """Return a worker's generation, state and, while it drains, its remaining calls.
+
+        The result is empty for a process that is not a worker.
+        """
         if place < 0:
             return {}
         places = self._child.tables.places
@@ -136,7 +139,7 @@ def _level_number(level: str) -> int:
 
 
 class Connected(CommandGroup):
-    """Connections by TCP, TLS and WebSocket."""
+    """Management commands for TCP, TLS and WebSocket connections."""
 
     @command
     def streams_list(self, transport: str = "") -> list[dict[str, Any]]:

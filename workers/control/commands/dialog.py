@@ -1,4 +1,4 @@
-"""Commands about calls: OpenSIPS' `dlg_*` and `profile_*`."""
+"""Dialog commands: the OpenSIPS `dlg_*` and `profile_*` commands."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ NO_PROFILE: Final = "Profile not found"
 
 
 def dialog_shape(record: DialogRecord) -> dict[str, Any]:
-    """One entry of `dlg_list`."""
+    """Format a dialog for the output of `dlg_list`."""
     start, timeout = record.answered_ms // 1000, record.timeout_at
     caller = record.caller
     callees = record.callees
@@ -61,7 +61,7 @@ def dialog_shape(record: DialogRecord) -> dict[str, Any]:
 
 
 def context_shape(record: DialogRecord) -> dict[str, Any]:
-    """One entry of `dlg_list_ctx`."""
+    """Format a dialog with its variables and profiles for the output of `dlg_list_ctx`."""
     return {
         **dialog_shape(record),
         "context": {
@@ -76,7 +76,7 @@ def context_shape(record: DialogRecord) -> dict[str, Any]:
 
 
 def _watchers(aor: bytes, payload: bytes, now: int) -> list[dict[str, Any]]:
-    """The subscriptions to one user that go on, with OpenSIPS' words."""
+    """Format the active subscriptions to one AoR, using the OpenSIPS field names."""
     with suppress(CorruptRecord):
         return [
             {
@@ -115,7 +115,7 @@ def _date(seconds: int) -> str:
 
 
 class Dialogs(TrackedCalls):
-    """The dialog table and the profiles."""
+    """Management commands for the dialog table and dialog profiles."""
 
     @command
     def dlg_list(
@@ -136,7 +136,8 @@ class Dialogs(TrackedCalls):
         """List the calls of a phone, a number, an address or a Call-ID."""
         text_of, found = about.strip().encode(), []
         for dialog in self._all():
-            if stem(text_of) in dialog.key + dialog.payload:  # most are ruled out by that
+            # a cheap prefilter that rules out most dialogs
+            if stem(text_of) in dialog.key + dialog.payload:
                 record = dialog.record()
                 if event_of(record).is_about(text_of):
                     found.append(dialog_shape(record) | {"account": text(account_of(record))})
@@ -219,7 +220,8 @@ class Dialogs(TrackedCalls):
         """Give calls a variable; DID names them by did, db_id or Call-ID."""
         if not dlg_val_name or not DID:
             raise CommandError(INVALID_PARAMS, "Invalid params: a name and a DID are needed")
-        for dialog in [self._live(each) for each in DID]:  # none, if one is unknown
+        # look up all first, so that an unknown id changes nothing
+        for dialog in [self._live(each) for each in DID]:
             if not dialog.set_variable(dlg_val_name.encode(), dlg_val_value.encode()):
                 raise CommandError(INVALID_PARAMS, "No room for the variable")
         return "OK"
@@ -231,7 +233,8 @@ class Dialogs(TrackedCalls):
         """Put a call into a profile, past any limit; clear_values takes it out of other values."""
         dialog = self._live(dlg_id)
         name, wanted = profile.encode(), value.encode()
-        self._asked(lambda: self._tracker().store.profiles.key(name, wanted))  # before it leaves
+        # validate the profile before leaving any
+        self._asked(lambda: self._tracker().store.profiles.key(name, wanted))
         if clear_values:
             for other, held in dialog.profiles():
                 if other == name and held != wanted:
@@ -248,7 +251,7 @@ class Dialogs(TrackedCalls):
             raise CommandError(NOT_FOUND, NO_PROFILE)
         return "OK"
 
-    # -- finding ------------------------------------------------------------------------------
+    # -- Lookup -------------------------------------------------------------------------------
 
     def _asked(self, question: Callable[[], Any]) -> Any:
         try:
@@ -287,7 +290,7 @@ class Dialogs(TrackedCalls):
         return {"count": early + active if counter else seen, "Dialogs": shapes}
 
     def _members(self, profile: str, value: str) -> list[Dialog]:
-        """The live calls in a profile; without a value in any of its values."""
+        """Return the live dialogs in a profile. An empty `value` matches all values."""
         profiles = self._tracker().store.profiles
         name = profile.encode()
         if name not in profiles.names:

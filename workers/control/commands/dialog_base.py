@@ -1,4 +1,4 @@
-"""What commands about calls have in common: how one is found, and how it is ended."""
+"""Helpers that dialog commands share for finding and terminating a dialog."""
 
 from __future__ import annotations
 
@@ -28,20 +28,20 @@ from workers.runtime.dialogs import tracker_of
 from workers.runtime.internal_messages import InternalMessage, send_to_owner
 from workers.system.clocks import wall_ms
 
-ATTEMPTS: Final = 64  # an operator's command should not lose to a busy call
+ATTEMPTS: Final = 64  # enough retries that a command does not lose the race against a busy dialog
 RINGS: Final = (DialogState.UNCONFIRMED, DialogState.EARLY)
 NOT_REQUESTED: Final = "Requested Dialog not found"
 DISABLED: Final = "Calls are not tracked: [dialog] enabled is false"
 
 
 class TrackedCalls(CommandGroup):
-    """Commands about the calls that are tracked."""
+    """Base class for management commands that operate on tracked dialogs."""
 
     def __init__(self, child: Child) -> None:
         super().__init__(child)
         self._tracked = tracker_of(child, HybridClock())
 
-    # -- finding ------------------------------------------------------------------------------
+    # -- Lookup -------------------------------------------------------------------------------
 
     def _tracker(self) -> Tracker:
         if self._tracked is None:
@@ -50,9 +50,9 @@ class TrackedCalls(CommandGroup):
         return self._tracked
 
     def _all(self, ended: bool = False) -> Iterator[Dialog]:
-        """Every call that has not ended.
+        """Iterate over all dialogs that have not ended.
 
-        With `ended` also those that are kept for `[dialog] delete_delay` (state 5).
+        With `ended`, include those retained for `[dialog] delete_delay` (state 5).
         """
         tracker = self._tracker()
         for key, _ in self._records(tracker.store.table):
@@ -61,14 +61,14 @@ class TrackedCalls(CommandGroup):
                 yield dialog
 
     def _lingers(self, dialog: Dialog) -> bool:
-        """Whether an ended call has ended just now."""
+        """Return True if an ended dialog is still within its delete delay."""
         store = self._tracker().store
         return not may_be_removed(dialog.record(), store.wall, store.rules.intervals)
 
     def _named(self, name: str) -> Dialog | None:
-        """The call that goes on under a did, db_id or Call-ID.
+        """Return the live dialog with this did, db_id or Call-ID, or None.
 
-        The calls of a transfer may share their Call-ID: then the first of them is meant.
+        The dialogs of a transfer may share a Call-ID. The oldest one is then returned.
         """
         alike: list[tuple[int, int, Dialog]] = []
         for dialog in self._all():
@@ -86,12 +86,12 @@ class TrackedCalls(CommandGroup):
             raise CommandError(NOT_FOUND, NOT_REQUESTED)
         return dialog
 
-    # -- ending -------------------------------------------------------------------------------
+    # -- Termination --------------------------------------------------------------------------
 
     def _end(self, dialog: Dialog, headers: bytes) -> None:
-        """Write into the record that the end is wanted, then tell the worker.
+        """Mark a dialog for termination in its record, then notify the worker.
 
-        Should that one not hear it, the timekeeper tells it again.
+        If the notification is lost, the timekeeper repeats it.
         """
         owner = dialog.record().owner
         if dialog.state in RINGS and owner not in {0, self._child.config.node.id}:
@@ -103,7 +103,10 @@ class TrackedCalls(CommandGroup):
         send_to_owner(self._child, dialog.call_id, InternalMessage.DIALOG, dialog.key)
 
     def _leave_to_its_owner(self, dialog: Dialog) -> None:
-        """A call that rings is cancelled by the node that has its INVITE: it stays the owner."""
+        """Mark an early dialog for termination without taking over its ownership.
+
+        Only the node that holds the INVITE transaction can cancel the call.
+        """
         store = self._tracker().store
         for _ in range(ATTEMPTS):
             payload, stamp = store.read(dialog.key)
@@ -118,7 +121,10 @@ class TrackedCalls(CommandGroup):
 
 
 def want_end(record: DialogRecord, now: int) -> bool:
-    """Note that an operator wants a call ended; False if it has, or is going to."""
+    """Mark a dialog record for termination by an operator.
+
+    Return False if the dialog has already ended or is already marked.
+    """
     if record.state == DialogState.DELETED or record.flags & at.END_WANTED:
         return False
     record.flags |= at.END_WANTED

@@ -1,7 +1,8 @@
-"""Gateways by the names of OpenSIPS' dispatcher, load_balancer and drouting.
+"""Gateway commands, named as in the OpenSIPS dispatcher, load_balancer and drouting.
 
-There is one kind of gateway, so each of the three shows and steers them all. What an operator
-switches off stays off on every node, over restarts and whatever a probe finds.
+sipherd has one kind of gateway, so the commands of each module list and control all gateways. A
+gateway that an operator disables stays disabled on every node, across restarts and regardless of
+health checks.
 """
 
 from __future__ import annotations
@@ -63,8 +64,8 @@ from workers.runtime.storage_client import storage_mailbox
 from workers.system.clocks import wall_ms
 
 RELOAD_S: Final = 30.0
-MOST_CAPACITY: Final = 0xFFFF_FFFE  # the table keeps one more, in 32 bits
-WANTED_STATES: Final = {  # of ds_set_state
+MOST_CAPACITY: Final = 0xFFFF_FFFE  # the table stores capacity + 1 in 32 bits
+WANTED_STATES: Final = {  # ds_set_state value -> enabled
     **dict.fromkeys(("a", "active", "1", "p", "probing", "2"), True),
     **dict.fromkeys(("i", "inactive", "0"), False),
 }
@@ -72,7 +73,7 @@ STATES_TOLD: Final = "a state is a (active), i (inactive) or p (probing)"
 
 
 class StoredCommands(CommandGroup):
-    """What commands share whose gateways or engines may stand in tables of a database."""
+    """Base class for commands on gateways or media relays that may come from a database."""
 
     def __init__(self, child: Child) -> None:
         super().__init__(child)
@@ -82,13 +83,16 @@ class StoredCommands(CommandGroup):
         self._known = Destinations(child.tables.destinations, node, HybridClock())
 
     def _row(self, entry: GatewayEntry) -> int:
-        """Where the state of a gateway is; only one that has no row yet waits for the lock."""
+        """Return the gateway's row in the shared state table, allocating one if needed.
+
+        Only the allocation takes the lock.
+        """
         row = self._table.find(entry.name.encode())
         return row if row >= 0 else self._table.claim(entry.name.encode(), int(time.time()))
 
     def _read_tables(self) -> None:
-        """Have the tables read anew, and wait for that."""
-        # What is being read may be older than what the operator has written.
+        """Make the storage process reload the gateway tables, and wait until it has."""
+        # A load already in progress may have missed the operator's latest changes.
         self._await(lambda: None if self._table.is_being_read else True, RELOAD_S)
         before, loads = self._table.generation, self._table.loads
         question = encode_question(StorageQuery(Kind.GATEWAYS, 0, 0, []))
@@ -101,7 +105,7 @@ class StoredCommands(CommandGroup):
 
 
 class GatewayCommands(StoredCommands):
-    """Everything about gateways."""
+    """Management commands for gateways, carriers, routing rules and trunk registrations."""
 
     @command
     def gateway_list(self) -> dict[str, Any]:
@@ -186,11 +190,11 @@ class GatewayCommands(StoredCommands):
             raise CommandError(INVALID_PARAMS, "Invalid params: new_capacity is too large")
         capacities[res_name] = max(0, new_capacity)
         name = counted_as(entry.name, res_name).encode()
-        if name in entry.counted_apart:  # no worker may have given it a row yet
+        if name in entry.counted_apart:  # a worker may not have allocated this row yet
             self._table.claim(name, int(time.time()))
         if (row := self._table.find(name)) >= 0:
             self._table.put(row, RESIZED, capacities[res_name] + 1)
-        # A call that names no resource needs each.
+        # A call that names no resource uses all of them.
         self._table.put(self._row(entry), RESIZED, min(capacities.values()) + 1)
         return "OK"
 
@@ -326,7 +330,10 @@ class GatewayCommands(StoredCommands):
     def _registrant(
         self, aor: str, contact: str, registrar: str, otherwise: str = "No such registrant"
     ) -> GatewayEntry:
-        """By what `reg_list` shows of it; one without a contact of its own has any."""
+        """Return the registrant with the AoR, contact and registrar that `reg_list` shows.
+
+        A registrant without a configured contact matches any contact.
+        """
         for entry in self._registrants():
             where = entry.registrar or entry.uri
             if (entry.aor, entry.contact or contact, where) == (aor, contact, registrar):
@@ -353,18 +360,19 @@ class GatewayCommands(StoredCommands):
             **({"shtag": entry.tag} if entry.tag else {}),
         }
 
-    # -- what they share ----------------------------------------------------------------------
+    # -- Shared helpers -----------------------------------------------------------------------
 
     def _groups(self) -> dict[str, Group]:
         if self._source.look(self._child.config.gateways):
             for entry in (*entries(self._source.groups), *self._source.carriers):
                 with suppress(TableFull):
                     self._row(entry)
-            switch(self._source, self._table, self._known)  # before any worker has looked
+            # the workers may not have applied the new tables yet
+            switch(self._source, self._table, self._known)
         return self._source.groups
 
     def _sets_named(self, name: str) -> list[Group]:
-        """The set of this name, or else those of this number: first that of a dispatcher."""
+        """Return the gateway set with this name, or else all with this id, dispatcher first."""
         groups, last = self._groups(), name.rpartition(":")[2]
         if name in groups:
             return [groups[name]]
@@ -397,7 +405,10 @@ class GatewayCommands(StoredCommands):
         return 0 if profiles is None else profiles.size(GATEWAY + b"\0" + name, int(time.time()))
 
     def _resources(self, entry: GatewayEntry) -> list[dict[str, Any]]:
-        """Those that a gateway has; a call that has named none needs each."""
+        """Return each resource of a gateway with its capacity and load.
+
+        A call that names no resource counts against every resource.
+        """
         apart = {name: self._counted(name) for name in entry.counted_apart}
         unnamed = self._calls(entry) - sum(apart.values())
         found = []
@@ -468,14 +479,14 @@ class GatewayCommands(StoredCommands):
         }
 
     def _share(self, entry: GatewayEntry) -> int | None:
-        """Of the calls it takes, those that this node may bring; None where nobody divides them."""
+        """Return this node's quota of a gateway's call limit, or None if it is not divided."""
         profiles = self._child.tables.profiles
         if profiles is None:
             return None
         return share_of(profiles, entry.name.encode(), int(time.time()))
 
     def _elsewhere(self) -> dict[str, dict[str, str]]:
-        """What other sites have found, by gateway."""
+        """Return the up/down state that other sites report, by gateway name and site."""
         here = self._child.config.node.site.encode()
         found: defaultdict[str, dict[str, str]] = defaultdict(dict)
         for fact in self._known.all(FOUND):
@@ -493,7 +504,7 @@ class GatewayCommands(StoredCommands):
         return "OK"
 
     def _begin_anew(self) -> None:
-        """Let gateways be as their tables have them, whatever was said or found out since."""
+        """Reset gateways to their database state, discarding manual and health-check changes."""
         now_ms = wall_ms()
         self._groups()
         read = (

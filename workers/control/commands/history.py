@@ -1,4 +1,4 @@
-"""The past of one phone, number, address or call, and how all phones are."""
+"""Commands that show the event history of a phone or call and the state of all phones."""
 
 from __future__ import annotations
 
@@ -27,13 +27,13 @@ from workers.control.number_matching import ALIKE, digits_of, is_meant
 from workers.tables.runtime_dir import HISTORY
 
 MOST: Final = 1_000
-LATEST: Final = 20_000  # events that are looked at for phones that are away
+LATEST: Final = 20_000  # how many recent events are scanned for phones that are not registered
 THERE, ASLEEP, AWAY, WRONG = "there", "asleep", "gone", "wrong password"
 STATES: Final = (WRONG, AWAY, ASLEEP, THERE)
 
 
 class Past(CommandGroup):
-    """What has happened; the timekeeper writes it."""
+    """Management commands that read the event history, which the timekeeper writes."""
 
     @command
     def history(self, about: str, count: int = 50, full: bool = False) -> dict[str, Any]:
@@ -66,7 +66,7 @@ class Past(CommandGroup):
         return {**counts, "Phones": rows[: max(1, count)]}
 
     def _row(self, key: bytes, bindings: list[Binding]) -> dict[str, str]:
-        """A registered phone, by the contact of it that is best reached."""
+        """Format a registered phone, using its most reachable contact."""
         states = [(self._state(each), each) for each in bindings]
         state, best = max(states, key=lambda each: STATES.index(each[0]))
         since = int(best.later.get(SINCE, b"0")) or best.modified
@@ -89,7 +89,7 @@ class Past(CommandGroup):
         return ASLEEP if PUSH in binding.later else AWAY
 
     def _away(self, here: set[bytes]) -> Iterator[dict[str, str]]:
-        """Phones that are not registered, by the last thing that is known of them."""
+        """Yield a row for each AoR that is not in `here`, based on its most recent event."""
         kept, last = self.known(), dict[bytes, Event]()
         for thread in (Thread.GONE, Thread.FAILURES):
             for event in islice(kept.latest(thread), LATEST):
@@ -108,7 +108,7 @@ class Past(CommandGroup):
                 }
 
     def meant(self, about: str) -> list[bytes]:
-        """The phones and numbers that somebody means who writes this: none, one or several."""
+        """Return the AoRs and numbers that match a search term: none, one or several."""
         kept, said = self.known(), about.strip()
         digits = digits_of(said)
         if not digits or kept.find(said.encode(), 1):
@@ -123,18 +123,21 @@ class Past(CommandGroup):
                 yield key, payload
 
     def known(self) -> History:
-        """The same, also where none is kept."""
+        """Open the event history, or return an empty one if it is disabled or unreadable."""
         try:
             return self.kept()
         except CommandError:
             return History.create(None, 0)
 
     def kept(self) -> History:
-        """The file; an empty one before there is any."""
+        """Open the event history file, or return an empty history if there is no file yet.
+
+        Raise CommandError if the history is disabled or unreadable.
+        """
         if self._child.config.control.history_hours == 0:
             raise CommandError(NOT_FOUND, "No history is kept: [control] history_hours is 0")
         path = self._child.config.node.runtime_dir / HISTORY
-        if not path.exists():  # the server has just been started for the first time
+        if not path.exists():  # the server has just started for the first time
             return History.create(None, 0)
         try:
             return History.join(str(path))
@@ -143,18 +146,18 @@ class Past(CommandGroup):
 
 
 def is_wrong_login(event: Event) -> bool:
-    """Whether a phone has been refused for its password."""
+    """Return True if the event is a rejection because of a wrong password."""
     return event.kind == EventKind.REFUSED and event.refuser == PASSWORD
 
 
 def told(kept: History, event: Event, about: bytes, words: Words = WORDS) -> str:
-    """An event in a sentence, with what others say about it."""
+    """Describe an event in one sentence, adding context from related events."""
     since = gone_since(kept, event) if event.refuser == NO_PHONE else ""
     return sentence(event, about, words) + since
 
 
 def gone_since(kept: History, call: Event) -> str:
-    """Since when the phone was gone that a call was for."""
+    """Return a sentence ending that says since when a call's callee was unregistered."""
 
     def when(event: Event) -> int:
         return event.last_ms if event.last_ms <= call.at_ms else event.at_ms
@@ -164,7 +167,7 @@ def gone_since(kept: History, call: Event) -> str:
         for event in islice(kept.of_phone(call.other), MOST)
         if event.kind not in (EventKind.CALL, EventKind.REFUSED) and event.at_ms <= call.at_ms
     )
-    # One of the next few may have repeated itself after the newest.
+    # A slightly older event may have recurred after the newest one.
     last = max(islice(before, LOOKED_AT + 1), key=when, default=None)
     if last is None:
         return ", nor was one lately"
@@ -172,12 +175,12 @@ def gone_since(kept: History, call: Event) -> str:
 
 
 def stamp(at_ms: int) -> str:
-    """A moment."""
+    """Format a Unix time in milliseconds as local date and time."""
     return time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(at_ms // 1_000))
 
 
 def _fields(event: Event) -> dict[str, Any]:
-    """What programs want to know."""
+    """Return an event's raw fields for machine-readable output."""
     fields = event._asdict()
     fields["kind"] = EventKind(event.kind).name.lower() if event.kind in list(EventKind) else ""
     return {n: text(each) if isinstance(each, bytes) else each for n, each in fields.items()}

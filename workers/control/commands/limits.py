@@ -1,4 +1,4 @@
-"""Commands about rate limits and the flood guard: OpenSIPS' `rl_*` and `pike_*`."""
+"""Rate limit and flood protection commands: the OpenSIPS `rl_*` and `pike_*` commands."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ MOST_GAIN = 1e6
 
 
 class LimitCommands(CommandGroup):
-    """Pipes and banned sources."""
+    """Management commands for rate limit pipes and banned source addresses."""
 
     def __init__(self, child: Child) -> None:
         super().__init__(child)
@@ -122,7 +122,7 @@ class LimitCommands(CommandGroup):
 
 
 def _name(pipe: str) -> bytes:
-    """A pipe's name as policies write it; it may come from bytes that are no text."""
+    """Encode a pipe name as policies store it, preserving bytes that are not UTF-8."""
     return pipe.encode("utf-8", "surrogateescape")
 
 

@@ -1,4 +1,4 @@
-"""Commands about registered phones: OpenSIPS' `ul_*`."""
+"""Location table commands: the OpenSIPS `ul_*` commands."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ _SCHEME: Final = re.compile(r"(?:sips?|tel|urn):", re.IGNORECASE)
 
 
 class Phones(CommandGroup):
-    """The location table."""
+    """Management commands for the location table (registered contacts)."""
 
     def __init__(self, child: Child) -> None:
         super().__init__(child)
@@ -124,14 +124,14 @@ class Phones(CommandGroup):
         return "OK"
 
     def _phones(self) -> Iterator[tuple[bytes, list[Binding]]]:
-        """Every phone with its contacts."""
+        """Iterate over all registered AoRs with their bindings."""
         for key, payload in self._records(self._table):
             bindings = live_bindings(payload)
             if bindings is not None:
                 yield key, bindings
 
     def _key(self, table_name: str, aor: str) -> bytes:
-        """The key of an AoR: "user@host", a URI, or a user of this node's first domain."""
+        """Return the location key for "user@host", a URI, or a user in the first local domain."""
         if table_name != TABLE:
             raise CommandError(NOT_FOUND, "Table not found", "It is called location.")
         uri = aor if _SCHEME.match(aor) else f"sip:{aor}"
@@ -152,7 +152,10 @@ class Phones(CommandGroup):
 
 
 def live_bindings(payload: bytes) -> list[Binding] | None:
-    """The bindings of a record; none of one that is unreadable, None of one of the removed."""
+    """Return the bindings of a location record, without the removed ones.
+
+    Return None if all bindings are removed, and an empty list if the record is corrupt.
+    """
     try:
         return [each for each in decode(payload) if not each.flags & REMOVED] or None
     except CorruptRecord:
@@ -160,12 +163,12 @@ def live_bindings(payload: bytes) -> list[Binding] | None:
 
 
 def removed(aor: bytes) -> Event:
-    """An operator has taken away a phone, or a contact of it."""
+    """Create the history event for an operator's removal of an AoR or a contact."""
     return Event(EventKind.UNREGISTERED, wall_ms(), aor, phrase=b"sipherd ctl")
 
 
 def contact_shape(key: bytes, binding: Binding, now: int) -> dict[str, Any]:
-    """One contact as OpenSIPS' `ul_show_contact` prints it."""
+    """Format a contact as `ul_show_contact` does in OpenSIPS."""
     left = binding.expires - now
     shape: dict[str, Any] = {
         "Contact": text(binding.contact),
@@ -193,7 +196,7 @@ def contact_shape(key: bytes, binding: Binding, now: int) -> dict[str, Any]:
 
 
 def _contact_uri(contact: str) -> bytes:
-    """The URI of a contact given bare or as a Contact header value."""
+    """Extract the URI from a bare contact URI or a Contact header value."""
     try:
         if "<" in contact:
             return bytes(parse_contacts([contact.encode()])[0].uri)
@@ -203,7 +206,7 @@ def _contact_uri(contact: str) -> bytes:
 
 
 def _flags(flags: int, cflags: str) -> int:
-    """A binding's flags: the operator's own bits above the one of contacts behind a NAT."""
+    """Combine the operator's flags, shifted up, with the NAT flag into a binding's flags."""
     if not 0 <= flags <= LAST_FLAGS:
         raise CommandError(INVALID_PARAMS, f"Invalid params: flags must be 0 to {LAST_FLAGS}")
     if cflags.strip() not in {"", "0", NAT}:

@@ -1,4 +1,4 @@
-"""Media engines by the names of OpenSIPS' module rtpengine."""
+"""Media relay commands, named as in the OpenSIPS rtpengine module."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ PROBE_FIRST: Final = "2"
 
 
 class MediaCommands(StoredCommands):
-    """What an operator asks of media engines."""
+    """Management commands for media relays (rtpengine)."""
 
     @command
     def rtpengine_show(self) -> list[dict[str, Any]]:

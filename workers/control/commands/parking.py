@@ -1,4 +1,4 @@
-"""The command about who waits at parking places."""
+"""The command that lists parked calls."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from workers.control.commands.dialog_base import TrackedCalls
 
 
 class ParkingPlaces(TrackedCalls):
-    """Callers who are parked."""
+    """Management commands for parked calls."""
 
     @command
     def parked_list(self) -> list[dict[str, Any]]:
@@ -25,7 +25,7 @@ class ParkingPlaces(TrackedCalls):
 
 
 def shape(call: DialogRecord, parked: Parked) -> dict[str, Any]:
-    """One caller."""
+    """Format a parked call for the output of `parked_list`."""
     return {
         "place": text(parked.place),
         "caller": text(call.from_uri),

@@ -1,4 +1,4 @@
-"""What policies keep, for programs outside."""
+"""Commands that give external programs access to the policy's key-value tables."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ MOST_LISTED = 10_000
 
 
 class ScriptTables(CommandGroup):
-    """Commands about `[tables.NAME]`."""
+    """Management commands for the policy's key-value tables, `[tables.NAME]`."""
 
     def __init__(self, child: Child) -> None:
         super().__init__(child)

@@ -1,6 +1,6 @@
-"""OpenSIPS' reports of how its parts are, as the control panel's status page asks for them.
+"""The OpenSIPS status_report commands (`sr_*`), used by the control panel's status page.
 
-Its groups hold identifiers; a status above 0 says that one is ready.
+Each group contains identifiers. A status above 0 means that the identifier is ready.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ EVERY: Final = "all"
 
 
 class Part(NamedTuple):
-    """An identifier, and what has happened to it: times in Unix seconds."""
+    """A status_report identifier with its status and events (times in Unix seconds)."""
 
     name: str
     status: int
@@ -43,7 +43,7 @@ class Part(NamedTuple):
 
 
 class StatusReport(CommandGroup):
-    """The server, its gateways, databases and clusters."""
+    """Management commands that report the readiness of server, gateways, databases, clusters."""
 
     def __init__(self, child: Child) -> None:
         super().__init__(child)
@@ -83,13 +83,13 @@ class StatusReport(CommandGroup):
         return [self.sr_list_identifiers(each) for each in self._groups]
 
     def _listed(self, group: str, told: Callable[[Part], dict[str, Any]]) -> list[dict[str, Any]]:
-        """What is told of the identifiers of a group, or of each group."""
+        """Format each identifier of a group, or of all groups if `group` is empty."""
         if group:
             return [told(part) for part in self._parts(group)]
         return [{"Name": each, "Identifiers": self._listed(each, told)} for each in self._groups]
 
     def _parts(self, group: str) -> list[Part]:
-        """The identifiers of a group; there are none where a part is not in use."""
+        """Return the identifiers of a group. The list is empty if that feature is not in use."""
         if group not in self._groups:
             raise CommandError(NOT_FOUND, "Group not found", "`sr_list_identifiers` lists them.")
         with suppress(CommandError):
@@ -125,7 +125,7 @@ class StatusReport(CommandGroup):
 
 
 def found_in(parts: list[Part], name: str) -> Part:
-    """An identifier by its name."""
+    """Return the identifier with the given name, or raise CommandError."""
     for part in parts:
         if part.name == name:
             return part
@@ -133,12 +133,12 @@ def found_in(parts: list[Part], name: str) -> Part:
 
 
 def status_of(part: Part) -> dict[str, Any]:
-    """How it is."""
+    """Format an identifier's readiness, status and details."""
     return {"Readiness": part.status > 0, "Status": part.status, "Details": part.details}
 
 
 def reports_of(part: Part) -> list[dict[str, Any]]:
-    """What has happened to it, the oldest first."""
+    """Format an identifier's events, oldest first."""
     return [
         {"Timestamp": at, "Date": time.ctime(at), "Log": event} for at, event in sorted(part.events)
     ]

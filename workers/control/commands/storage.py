@@ -1,4 +1,4 @@
-"""Commands about databases: OpenSIPS' `ul_flush`, `ul_sync`, db_virtual's `db_get` and `db_set`."""
+"""Database commands: the OpenSIPS `ul_flush`, `ul_sync`, `db_get` and `db_set`."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ PATIENCE_S: Final = 8.0
 
 
 class Databases(CommandGroup):
-    """What the storage process does and says."""
+    """Management commands that query and control the storage process."""
 
     @at_once
     @command

@@ -1,4 +1,4 @@
-"""Traces by the names of OpenSIPS' module tracer, as opensips-cli and the control panel ask."""
+"""Trace commands of the OpenSIPS tracer module, for opensips-cli and the control panel."""
 
 from __future__ import annotations
 
@@ -23,14 +23,14 @@ from workers.settings.tracing import collector
 from workers.system.wakeups import add_to
 
 FILTERS: Final = ("caller", "callee", "ip")
-PATIENCE_S: Final = 10.0  # for the tracer, which looks ten times a second, on a busy machine too
-BAD_VALUE: Final = 400  # OpenSIPS' codes
+PATIENCE_S: Final = 10.0  # the tracer polls ten times a second; this allows for a busy machine
+BAD_VALUE: Final = 400  # OpenSIPS error codes
 REFUSED: Final = 500
 MOST_CHARACTERS: Final = 256
 
 
 class Traces(CommandGroup):
-    """Copies of messages to whoever asks for them."""
+    """Management commands that start, stop and list SIP message traces."""
 
     @command
     def trace_start(self, id: str, uri: str, filter: list[str] | None = None) -> str:
@@ -88,7 +88,7 @@ class Traces(CommandGroup):
         return next((each for each in self._traces() if each.name == name), None)
 
     def _order(self, order: dict[str, Any], is_done: Callable[[], bool]) -> None:
-        """Have the tracer do it, who tells the workers."""
+        """Send a command to the tracer process, which informs the workers, and wait for it."""
         ring = self._child.tables.traced
         is_left = ring.insist(INTERNAL_LISTENER, b"", 0, orjson.dumps(order)) != FULL
         add_to(self._child.bell)
@@ -97,7 +97,7 @@ class Traces(CommandGroup):
 
 
 def _shown(trace: Trace) -> dict[str, Any]:
-    """As OpenSIPS shows it."""
+    """Format a trace as OpenSIPS lists it."""
     shown = {"name": trace.name, "type": "HEP", "uri": trace.collector}
     if not trace.ends_at:
         return {**shown, "state": "on"}
@@ -113,7 +113,7 @@ def _short(name: str, value: str) -> str:
 
 
 def _collector(uri: str) -> str:
-    """What hep:192.0.2.70:9060;transport=tcp;version=3 names."""
+    """Parse a trace destination such as hep:192.0.2.70:9060;transport=tcp;version=3."""
     if uri == PAGE:
         return PAGE
     scheme, _, rest = uri.partition(":")
@@ -128,7 +128,7 @@ def _collector(uri: str) -> str:
 
 
 def _filters(words: list[str]) -> dict[str, str]:
-    """The panel sends those that are left empty too."""
+    """Parse name=value trace filters, skipping the empty ones that the control panel sends."""
     found: dict[str, str] = {}
     for word in words:
         name, _, value = word.partition("=")
@@ -141,7 +141,7 @@ def _filters(words: list[str]) -> dict[str, str]:
 
 
 def _ip(value: str) -> str:
-    """An address as workers compare it: without the zone of fe80::1%eth0, which they refuse."""
+    """Normalize an IP address for a filter, dropping a zone (%eth0), which workers reject."""
     try:
         return str(ipaddress.ip_address(value.strip("[]"))).partition("%")[0]
     except ValueError:
@@ -149,7 +149,7 @@ def _ip(value: str) -> str:
 
 
 def _party(name: str, value: str) -> str:
-    """A number or user, with or without a domain, also as a URI."""
+    """Parse a caller or callee filter: a number, a user, user@domain or a URI."""
     scheme, colon, rest = value.partition(":")
     user = rest if colon and scheme.lower() in {"sip", "sips", "tel"} else value
     wanted = user.partition(";")[0]

@@ -1,6 +1,8 @@
-"""`heard` has a row for each of these tests: what the telephones of its office have heard, and what
-is known of their calls in the end. --rewrite adds what is new or another, so remove the file before
-a test goes; read the difference.
+"""Snapshot check that runs after every transfer test in this directory.
+
+The file "heard" has one row per test: the messages that each phone received and the final state of
+the calls. --rewrite only adds or updates rows, so delete the file first when removing a test.
+Review the diff.
 """
 
 from __future__ import annotations
@@ -20,13 +22,13 @@ from tests.unit.subscriptions.office import Office
 from workers.testing.fake_worker import WALL_MS
 
 ROWS = Path(__file__).parent / "heard"
-USUAL = re.compile(  # and what stands above the media in a description
+USUAL = re.compile(  # fields left out of a row, and the session-level part of SDP
     r" (node|epoch|owner|lifetime|from_uri|to_uri|source|socket|destination)=\S*|v=0\\d.*?(?=m=)"
 )
 
 
 def heard(message: Message) -> str:
-    """Its number, how a transfer goes by it, and where media are to go."""
+    """Summarise a message: method or status, CSeq, sipfrag status and media ports."""
     streams = parse_description(description_of(message)).streams
     places = [f"{each.port} {each.direction}".removesuffix(" sendrecv") for each in streams]
     what = message.method if message.is_request else f"{message.status}"
@@ -35,7 +37,7 @@ def heard(message: Message) -> str:
 
 
 def row_of(office: Office) -> str:
-    """All that has come of a test."""
+    """Build the snapshot row of a test from the received messages and the dialog records."""
     said = []
     for name, phone in office.phones.items():
         each = [f"{what} x{len([*same])}" for what, same in groupby(map(heard, phone.received))]
@@ -48,7 +50,7 @@ def row_of(office: Office) -> str:
 
 
 def assert_branches_differ(received: list[Message]) -> None:
-    """Each names one request (RFC 3261 §8.1.1.7)."""
+    """Assert that each branch identifies exactly one request (RFC 3261 §8.1.1.7)."""
     asked = {(one.branch, one.method, one.cseq, one.to_tag) for one in received if one.is_request}
     assert len(asked) == len({each[:2] for each in asked})
 

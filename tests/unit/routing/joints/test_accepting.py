@@ -1,4 +1,4 @@
-"""At whose expense a transfer is, and who may ask for one."""
+"""Tests for accepting a REFER: authorization and the account that is billed."""
 
 from typing import Any
 
@@ -25,7 +25,7 @@ async def on_request(request):
 
 
 class Call:
-    """Alice has called somebody outside, who has answered."""
+    """An answered call from Alice to an external number."""
 
     def __init__(self, home: str = "alice@example.com", **options: Any) -> None:
         users = {"alice": "secret", "bob": "hidden"}
@@ -41,10 +41,10 @@ class Call:
         self.carrier.peer = self.alice.contact
         self.alice.local = self.alice.local.replace(
             "alice@example.com", home
-        )  # as she writes it here
+        )  # the From address that Alice uses in this dialog
 
     def refer(self, to: str, number: int, login: str = "", by_callee: bool = False) -> list[Sent]:
-        """A REFER within it."""
+        """Send an in-dialog REFER and return what the proxy sends."""
         phone = self.carrier if by_callee else self.alice
         lines = f"Refer-To: <{to}>|{login}"
         refer = phone.in_dialog("REFER", headers=lines, cseq=str(number))
@@ -56,14 +56,14 @@ class Call:
         return self
 
     def records(self) -> list[DialogRecord]:
-        """The tracked calls, in the order in which they began."""
+        """Return the dialog records in order of creation."""
         found = self.kit.world.dialog_table.scan(0, 100)[0]
         return sorted((decode(*each) for each in found), key=lambda record: record.counter)
 
 
 @pytest.mark.parametrize("home", ["alice@example.com", "alice@192.0.2.100", "4930@example.com"])
-def test_who_transfers_shows_the_password_and_pays(tmp_path, home):
-    """Whoever is called by a carrier is so at the server's address, or by a number, perhaps."""
+def test_transferor_authenticates_and_is_billed(tmp_path, home):
+    """In a call from a carrier, the transferor's URI may use the server's address or a number."""
     (tmp_path / "sipherd.toml").write_text('[auth]\nrealm = "office"\n')
     ours = {"domains": ["example.com"], "listeners": ["192.0.2.100:5060"]}
     call = Call(home, settings=tmp_path / "sipherd.toml", **ours)
@@ -82,15 +82,15 @@ def test_who_transfers_shows_the_password_and_pays(tmp_path, home):
     assert call.records()[-1].forwarded_by == b"alice@example.com", "for the next worker as well"
 
 
-def test_an_answer_for_our_address_is_none_for_a_call_that_hides_nothing():
+def test_digest_uri_of_proxy_is_rejected_without_topology_hiding():
     call = Call()
     login = login_for(call, 11, "sip:192.0.2.100")
     (again,) = call.refer("sip:carol@example.com", 11, login)
     assert again.message.status == 407
 
 
-def test_nobody_lets_others_pay():
-    """Who was called knows all names and the Route of the call, but no password."""
+def test_callee_cannot_bill_transfer_to_caller():
+    """The callee knows the dialog identifiers and the Route, but no password."""
     call = Call()
     (rejected,) = call.refer("sip:0900@198.51.100.9", 10, by_callee=True)
     assert (rejected.message.status, rejected.to.host) == (403, b"198.51.100.7")
@@ -98,8 +98,8 @@ def test_nobody_lets_others_pay():
 
 
 @pytest.mark.parametrize("group", [0, 1, None])
-def test_an_office_server_is_known_by_its_address(group):
-    """Or as a gateway."""
+def test_refer_from_trusted_pbx_address_needs_no_password(group):
+    """The PBX is listed in an address group or configured as a gateway."""
     known = {"offices": {"members": {"one": {"uri": "sip:192.0.2.1"}}}}
     call = Call(gateways=known if group is None else None)
     if group is not None:
@@ -109,7 +109,7 @@ def test_an_office_server_is_known_by_its_address(group):
     assert call.records()[-1].forwarded_by == b""
 
 
-def test_one_transfer_at_a_time():
+def test_second_refer_during_transfer_gets_491():
     call = Call().trust_callee()
     statuses = [
         call.refer(f"sip:{user}@example.com", number, by_callee=True)[0].message.status
@@ -120,12 +120,12 @@ def test_one_transfer_at_a_time():
 
 
 @pytest.mark.parametrize("to", ["mailto:carol@example.com", "sip:carol@example.com;method=BYE"])
-def test_what_makes_no_sense_is_refused(to):
+def test_unsupported_refer_to_gets_400(to):
     (answer,) = Call().refer(to, 10)
     assert answer.message.status == 400
 
 
-def test_the_new_party_sees_who_comes_as_who_transfers_has():
+def test_target_sees_transferee_display_name_known_to_transferor():
     call = Call()
     call.alice.remote = f'"Ticket office" {call.alice.remote}'
     accepted, _ = call.refer("sip:carol@example.com", 10, login_for(call, 10))
@@ -135,20 +135,20 @@ def test_the_new_party_sees_who_comes_as_who_transfers_has():
 
 
 def login_for(call: Call, number: int, uri: str = OUTSIDE) -> str:
-    """The answer to the challenge that a REFER gets first."""
+    """Send a REFER without credentials and return the authorization line for its challenge."""
     (asked,) = call.refer("sip:carol@example.com", number - 1)
     assert asked.message.status == 407
     return credentials(asked.message, "REFER", uri, "alice", "secret")
 
 
-def test_who_wants_no_news_gets_none():
+def test_refer_sub_false_suppresses_notify():
     """RFC 4488 §4."""
     call = Call().trust_callee()
     (accepted,) = call.refer("sip:carol@example.com", 10, "Refer-Sub: False", by_callee=True)
     assert (accepted.message.status, accepted.header("Refer-Sub")) == (202, "false")
 
 
-def test_a_call_that_is_over_is_not_transferred():
+def test_refer_in_ended_call_gets_481():
     call = Call().trust_callee()
     (bye,) = call.kit.follow_up(call.answer, "BYE")
     call.kit.answer(bye, 200)
@@ -156,7 +156,7 @@ def test_a_call_that_is_over_is_not_transferred():
     assert answer.message.status == 481
 
 
-def test_the_policy_decides_anew_where_the_new_party_forwards_to(tmp_path):
+def test_policy_runs_again_when_transfer_target_redirects(tmp_path):
     (tmp_path / "routing.py").write_text(FOLLOWS)
     kit = PolicyKit(tmp_path / "routing.py", profiles=[])
     for number, name in enumerate(("bob", "carol", "dave"), 2):

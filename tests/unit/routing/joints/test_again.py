@@ -1,4 +1,4 @@
-"""Callers who are transferred again, and transfers that are begun again."""
+"""Tests for repeated transfers of one caller, and for transfers resumed after a crash."""
 
 from functools import partial
 
@@ -18,7 +18,7 @@ from tests.unit.routing.joints.test_resuming import Telling
 from tests.unit.subscriptions.office import Office
 
 
-def test_each_record_names_another_call(tmp_path):
+def test_each_cdr_names_the_call_it_was_bridged_to(tmp_path):
     office = Moving(tmp_path)
     first, third = office.phones["101"], office.third
     office.answer(third, THIRD)
@@ -33,8 +33,8 @@ def test_each_record_names_another_call(tmp_path):
     assert joined == [calls[name]["did"] for name in (b"101", b"102", b"102")]
 
 
-def test_who_is_in_a_joined_call_cannot_transfer_by_himself(tmp_path):
-    """A phone that takes a REFER in other calls knows nothing of who is behind this one."""
+def test_refer_in_bridged_call_is_handled_by_proxy(tmp_path):
+    """Even a phone that supports REFER does not know the party on the other bridged leg."""
     office = Moving(tmp_path)
     office.answer(office.third, THIRD)
     office.answer(office.carrier, CARRIER)
@@ -43,7 +43,7 @@ def test_who_is_in_a_joined_call_cannot_transfer_by_himself(tmp_path):
     assert [each.status for each in office.send(office.carrier, refer)] == [202, 0]
 
 
-def test_nobody_rings_on_for_a_call_that_has_been_ended(tmp_path):
+def test_ending_the_call_cancels_ringing_transfer_target(tmp_path):
     office = Moving(tmp_path)
     office.answer(office.third, status=180)
     joints = office.world.joints
@@ -53,8 +53,8 @@ def test_nobody_rings_on_for_a_call_that_has_been_ended(tmp_path):
 
 
 @pytest.mark.parametrize("lives", [True, False])
-def test_a_transfer_that_may_be_why_workers_die_is_given_up(tmp_path, lives):
-    """And only such a one."""
+def test_transfer_that_may_be_crashing_workers_is_abandoned(tmp_path, lives):
+    """A transfer is kept if workers survive it for a while."""
     office = Moving(tmp_path)
     for _ in range(4):
         office.world.start_worker()
@@ -65,7 +65,7 @@ def test_a_transfer_that_may_be_why_workers_die_is_given_up(tmp_path, lives):
 
 
 def joined(folder, policy=None):
-    """The carrier talks to 103; and the call that was made to 103."""
+    """Complete a transfer of the carrier to 103; return the office and the dialog with 103."""
     office = Moving(folder, policy=policy)
     key = plan_in(office.world.joints.open(carried(office)).payload).new
     office.answer(office.third, THIRD)
@@ -75,7 +75,7 @@ def joined(folder, policy=None):
     return office, office.world.joints.open(key)
 
 
-def test_the_next_worker_ends_the_other_one_of_two_calls(tmp_path):
+def test_replacement_worker_ends_other_bridged_leg(tmp_path):
     office, call = joined(tmp_path)
     assert call.end(DialogEvent.TERMINATE, EndReason.MI_TERMINATION, 0)
     office.world.joints.own.look(call.key)
@@ -83,14 +83,14 @@ def test_the_next_worker_ends_the_other_one_of_two_calls(tmp_path):
     assert office.news(office.carrier) == ["BYE"]
 
 
-def test_nothing_crosses_into_another_call_of_the_same_name(tmp_path):
+def test_request_is_not_bridged_to_different_call_with_same_key(tmp_path):
     office, call = joined(tmp_path)
     assert call.change(lambda record: not setattr(record, "counter", 99))
     office.send(office.carrier, office.carrier.in_dialog("INFO"))
     assert office.news(office.third) == []
 
 
-def test_a_ping_repeats_nothing_that_was_said_before_a_transfer(tmp_path):
+def test_ping_after_transfer_does_not_repeat_old_sdp(tmp_path):
     office, _ = joined(tmp_path, with_registrar(partial(transfers, policy=watched)))
     office.world.wait(300)
     Telling(office.world.joints).sweep()
@@ -98,7 +98,7 @@ def test_a_ping_repeats_nothing_that_was_said_before_a_transfer(tmp_path):
     assert office.news(office.carrier) == office.news(office.third) == ["OPTIONS"]
 
 
-def test_what_crosses_takes_the_route_of_the_other_call(tmp_path):
+def test_bridged_request_uses_route_set_of_other_leg(tmp_path):
     office = Moving(tmp_path)
     third, edge = office.third, b"<sip:192.0.2.3;lr>"
     answer = third.reply(200, "INVITE", SDP, body=THIRD)
@@ -109,13 +109,13 @@ def test_what_crosses_takes_the_route_of_the_other_call(tmp_path):
     assert third.last("INFO").named(b"Route") == [edge]
 
 
-def test_an_ack_of_who_has_left_does_not_cross(tmp_path):
+def test_ack_from_departed_transferor_is_not_bridged(tmp_path):
     office, _ = joined(tmp_path)
     office.send(office.second, office.second.in_dialog("ACK"))
     assert office.news(office.third) == []
 
 
-def test_the_worker_that_has_asked_takes_the_answer_that_another_one_brings(tmp_path):
+def test_response_handed_over_reaches_worker_that_sent_request(tmp_path):
     office = Moving(tmp_path)
     joints, brought = office.world.joints, []
     office.answer(office.third, THIRD)
@@ -128,8 +128,8 @@ def test_the_worker_that_has_asked_takes_the_answer_that_another_one_brings(tmp_
 
 
 @pytest.mark.parametrize("step", [CALLING, JOINED, FAILED, b""])
-def test_the_calls_of_a_transfer_are_wanted_until_it_is_over(tmp_path, step):
-    """Or until the call has ended in which it was asked for."""
+def test_calls_of_a_transfer_are_needed_until_it_finishes(tmp_path, step):
+    """They are also no longer needed once the call that carried the REFER has ended."""
     office, Office.last = Moving(tmp_path), None
     joints, key = office.world.joints, carried(office)
     assert joints.transfer(key).note(step=step or CALLING, new=b"new", waits=b"music")
@@ -139,7 +139,7 @@ def test_the_calls_of_a_transfer_are_wanted_until_it_is_over(tmp_path, step):
 
 
 class Returning(Moving):
-    """What the server sends to its own address comes in again."""
+    """A transfer scenario that loops messages sent to the server's own address back in."""
 
     def hand_out(self, sent) -> None:
         super().hand_out(sent)
@@ -148,12 +148,12 @@ class Returning(Moving):
                 self.hand_out(self.world.deliver(one.data, one.to))
 
     def repeat(self, phone, data: bytes) -> list[str]:
-        """What a phone is asked because of an answer."""
+        """Send a response from `phone` and return the methods of the requests it triggers."""
         return [each.method for each in self.send(phone, data)]
 
 
-def test_who_takes_a_call_that_has_died_with_its_worker_is_let_go(tmp_path):
-    """After five seconds, in which the next worker might go on with it."""
+def test_2xx_for_call_lost_in_worker_crash_gets_ack_and_bye(tmp_path):
+    """The BYE waits five seconds, during which the replacement worker may resume the call."""
     office = Returning(tmp_path)
     third, carrier = office.third, office.carrier
     ringing, answer = third.reply(180, "INVITE"), third.reply(200, "INVITE", SDP, body=THIRD)
@@ -169,8 +169,8 @@ def test_who_takes_a_call_that_has_died_with_its_worker_is_let_go(tmp_path):
     assert office.repeat(third, answer) == ["ACK", "BYE"]
 
 
-def test_of_late_answers_in_a_joined_call_a_2xx_to_a_reinvite_gets_its_ack(tmp_path):
-    """From the next worker, and nobody is let go for it."""
+def test_late_2xx_to_reinvite_in_bridged_call_gets_ack(tmp_path):
+    """The replacement worker sends the ACK, and no BYE."""
     office = Returning(tmp_path)
     third, carrier = office.third, office.carrier
     office.answer(third, THIRD)
@@ -187,7 +187,7 @@ def test_of_late_answers_in_a_joined_call_a_2xx_to_a_reinvite_gets_its_ack(tmp_p
     assert office.world.dialog_table.gauges() == (0, 2)
 
 
-def test_a_refer_that_is_repeated_after_a_death_revives_no_subscription(tmp_path):
+def test_refer_retransmitted_after_crash_does_not_revive_subscription(tmp_path):
     office = Moving(tmp_path)
     second, refer = office.second, office.second.sent_before("REFER")
     second.status = 0
@@ -198,7 +198,7 @@ def test_a_refer_that_is_repeated_after_a_death_revives_no_subscription(tmp_path
     assert (answer.status, [each.data for each in told]) == (202, [last])
 
 
-def test_a_refer_that_is_repeated_after_a_death_is_no_second_transfer(tmp_path):
+def test_refer_retransmitted_after_crash_starts_no_second_transfer(tmp_path):
     office = Moving(tmp_path)
     assert office.world.worker.counters.get(TRANSFERS) == 1
     office.world.start_worker()
@@ -207,7 +207,7 @@ def test_a_refer_that_is_repeated_after_a_death_is_no_second_transfer(tmp_path):
     assert (answer.status, office.world.worker.counters.get(TRANSFERS)) == (202, counted)
 
 
-def test_the_next_worker_repeats_the_bye_to_who_has_transferred(tmp_path):
+def test_replacement_worker_retransmits_bye_to_transferor(tmp_path):
     office = Moving(tmp_path)
     office.answer(office.third, THIRD)
     office.answer(office.carrier, CARRIER)
@@ -218,8 +218,8 @@ def test_the_next_worker_repeats_the_bye_to_who_has_transferred(tmp_path):
 
 
 @pytest.mark.parametrize("ends", [0, 1])
-def test_nobody_is_joined_with_a_call_that_has_ended_as_the_worker_died(tmp_path, ends):
-    """Who is in the other one is not left alone."""
+def test_call_that_ended_during_worker_crash_is_not_bridged(tmp_path, ends):
+    """The party in the other call is not left in a call without a peer."""
     office = Moving(tmp_path)
     office.answer(office.third, THIRD)
     joints, key = office.world.joints, carried(office)
@@ -234,8 +234,8 @@ def test_nobody_is_joined_with_a_call_that_has_ended_as_the_worker_died(tmp_path
 
 
 @pytest.mark.parametrize("status", [200, 486])
-def test_who_transfers_him_on_and_hangs_up_gets_no_bye(tmp_path, status):
-    """If nobody comes, the call ends in which he waits."""
+def test_second_transferor_that_hangs_up_gets_no_bye(tmp_path, status):
+    """If the second transfer fails, the transferee's call ends."""
     office, call = joined(tmp_path)
     third = office.third
     office.send(third, third.in_dialog("REFER", headers="Refer-To: <sip:101@example.com>"))
@@ -250,8 +250,8 @@ def test_who_transfers_him_on_and_hangs_up_gets_no_bye(tmp_path, status):
     assert leg.ended_ms > leg.answered_ms
 
 
-def test_who_wants_the_result_alone_hears_from_the_next_worker_that_it_goes_on(tmp_path):
-    """The first NOTIFY may have died with the last one (RFC 6665 §4.2.1.2)."""
+def test_replacement_worker_repeats_initial_notify_in_result_only_mode(tmp_path):
+    """The first NOTIFY may have been lost in the worker crash (RFC 6665 §4.2.1.2)."""
     office = Moving(tmp_path, policy=with_registrar(tells_the_result))
     first = office.second.last("NOTIFY")
     office.world.start_worker()
@@ -259,7 +259,7 @@ def test_who_wants_the_result_alone_hears_from_the_next_worker_that_it_goes_on(t
     assert told.data == first.data
 
 
-def test_who_has_missed_his_ack_has_not_answered_the_next_transfer_in_vain(tmp_path):
+def test_retransmitted_2xx_during_next_transfer_gets_ack_but_no_bye(tmp_path):
     office, _ = joined(tmp_path)
     third, carrier = office.third, office.carrier
     office.send(carrier, carrier.in_dialog("REFER", headers="Refer-To: <sip:101@example.com>"))
@@ -270,8 +270,11 @@ def test_who_has_missed_his_ack_has_not_answered_the_next_transfer_in_vain(tmp_p
 
 
 @pytest.mark.parametrize("kind", [Moving, Consulted])
-def test_a_bye_that_nobody_answers_is_nothing_to_the_next_transfer(tmp_path, kind):
-    """102 is dismissed and silent; then the carrier transfers, and has not hung up."""
+def test_unanswered_bye_does_not_affect_next_transfer(tmp_path, kind):
+    """102 does not respond to its BYE.
+
+    The carrier then transfers and must still count as present.
+    """
 
     async def policy(request) -> None:
         is_first = request.source.host == b"192.0.2.2"
@@ -290,7 +293,7 @@ def test_a_bye_that_nobody_answers_is_nothing_to_the_next_transfer(tmp_path, kin
     assert "BYE" not in office.news(office.third)
 
 
-def test_the_next_worker_lets_a_second_phone_go_only_if_it_takes_the_call(tmp_path):
+def test_replacement_worker_sends_bye_to_second_fork_only_on_2xx(tmp_path):
     office, Office.last = Returning(tmp_path), None
     third = office.third
     office.send(third, third.reply(180, "INVITE", tag="late"))
@@ -303,7 +306,7 @@ def test_the_next_worker_lets_a_second_phone_go_only_if_it_takes_the_call(tmp_pa
     assert office.repeat(third, late) == ["ACK", "BYE"]
 
 
-def test_he_is_being_moved_from_the_first_reinvite_until_both_are_joined(tmp_path):
+def test_transferee_counts_as_moving_from_reinvite_until_bridged(tmp_path):
     office, call = joined(tmp_path)
     joints, third, Office.last = office.world.joints, office.third, None
     other = joints.partner(call).key

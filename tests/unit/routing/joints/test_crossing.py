@@ -1,4 +1,4 @@
-"""Somebody hangs up while he, or who talks to him, is transferred."""
+"""Tests for hang-ups, glare and crashes that race with a transfer."""
 
 import pytest
 
@@ -10,14 +10,14 @@ from tests.unit.routing.joints.test_resuming import Telling
 
 
 class Answering(Moving):
-    """Each phone says what it has to, but for one that has hung up."""
+    """A transfer scenario in which every phone responds on its own, unless it has hung up."""
 
     def refer(self, wanted: str = "sip:103@example.com") -> None:
         self.done = {each.branch for phone in self.phones.values() for each in phone.received}
         self.send(self.second, self.second.in_dialog("REFER", headers=f"Refer-To: <{wanted}>"))
 
     def go_on(self, answers: int, left=None) -> None:
-        """So many requests are answered, one after the other."""
+        """Respond to the next `answers` pending INVITE or BYE requests, skipping phone `left`."""
         own = {self.third: THIRD, self.carrier: described(4002, "0"), self.second: described(5000)}
         for _ in range(answers):
             for phone, text in own.items():
@@ -36,8 +36,8 @@ class Answering(Moving):
 @pytest.mark.parametrize(
     ("who", "live"), [("second", "2222"), ("carrier", "0000"), ("third", "1110")]
 )
-def test_whoever_hangs_up_leaves_nobody_alone(tmp_path, who, live, steps):
-    """Two joined calls are left, or none, or the one that there was."""
+def test_hangup_at_any_step_leaves_no_orphaned_leg(tmp_path, who, live, steps):
+    """The outcome is two bridged legs, no call, or the original call."""
     office = Answering(tmp_path)
     office.go_on(steps)
     leaver = getattr(office, who)
@@ -50,7 +50,7 @@ def test_whoever_hangs_up_leaves_nobody_alone(tmp_path, who, live, steps):
 
 
 class Consulted(Answering):
-    """Who transfers has talked to the new party before, by his second line."""
+    """An attended transfer: the transferor has called the transfer target on a second line."""
 
     def refer(self, wanted: str = "") -> None:
         line, third = Phone("102", "192.0.2.2:5062"), self.third
@@ -61,13 +61,13 @@ class Consulted(Answering):
         super().refer(f"{third.contact}?Replaces={call.call_id.decode()}%3B{tags}")
 
     def consult(self, **options: str) -> Message:
-        """Make that call; its answer."""
+        """Set up the consultation call and return its 200."""
         self.call(self.line, self.third, described(5002), THIRD, **options)
         return self.line.final_response()
 
 
 class Called(Consulted):
-    """It is the new party that has called him there."""
+    """An attended transfer whose consultation call was placed by the transfer target."""
 
     def consult(self, **options: str) -> Message:
         third, line, contact = self.third, self.line, options.pop("contact")
@@ -77,7 +77,7 @@ class Called(Consulted):
         return third.final_response()
 
 
-def test_a_new_party_that_has_called_gets_its_answer_under_its_own_numbers(tmp_path):
+def test_target_that_placed_consultation_call_gets_ack_with_right_cseq(tmp_path):
     office = Called(tmp_path, policy=ASKS)
     office.answer(office.third, THIRD)
     office.answer(office.carrier, CARRIER)
@@ -85,14 +85,14 @@ def test_a_new_party_that_has_called_gets_its_answer_under_its_own_numbers(tmp_p
     assert (ack.cseq, ack.body.decode()) == (asked.cseq, CARRIER)
 
 
-def test_who_transfers_hears_that_the_new_party_says_nothing(tmp_path):
+def test_transferor_is_notified_of_target_timeout(tmp_path):
     office = Consulted(tmp_path)
     office.hand_out(office.world.wait(32))
     assert b" 408 " in office.second.last("NOTIFY").body
 
 
-def test_who_was_asked_for_an_offer_gets_its_ack_from_the_next_worker(tmp_path):
-    """It has died before it heard that nobody comes."""
+def test_target_asked_for_offer_gets_ack_from_replacement_worker(tmp_path):
+    """The first worker crashes before it learns that the transferee has rejected the offer."""
     office = Consulted(tmp_path)
     office.answer(office.third, THIRD)
     office.world.worker.hand_over = lambda *told: True
@@ -106,9 +106,7 @@ def test_who_was_asked_for_an_offer_gets_its_ack_from_the_next_worker(tmp_path):
 
 
 @pytest.mark.parametrize("is_elsewhere", [False, True])
-def test_an_answer_that_crosses_after_a_death_goes_by_the_worker_of_who_has_asked(
-    tmp_path, is_elsewhere
-):
+def test_bridged_response_after_crash_goes_via_worker_of_requester(tmp_path, is_elsewhere):
     office = Consulted(tmp_path)
     office.go_on(9)
     third, carrier, brought = office.third, office.carrier, []
@@ -122,8 +120,10 @@ def test_an_answer_that_crosses_after_a_death_goes_by_the_worker_of_who_has_aske
 
 
 @pytest.mark.parametrize(("asker", "other"), [("alice", "carol"), ("carol", "alice")])
-def test_what_crosses_leaves_by_the_listener_that_its_receiver_knows(tmp_path, asker, other):
-    """Its answer finds back after a death, though it has the number of the INVITE of a call."""
+def test_bridged_request_uses_listener_known_to_its_receiver(tmp_path, asker, other):
+    """The response is routed back after a crash, even if its CSeq equals that of an initial
+    INVITE.
+    """
     flow, said = Flow(tmp_path), f'headers="{SDP}" body=media'
     ours = {"alice": "192.0.2.100:5060", "bob": "192.0.2.100:5070", "carol": "192.0.2.100:5080"}
     flow.run([f"world policy=transfers_for_bob dialogs=99 listeners={','.join(ours.values())}"])
@@ -141,7 +141,7 @@ def test_what_crosses_leaves_by_the_listener_that_its_receiver_knows(tmp_path, a
         assert (answer.status, answer.cseq, answer.to_tag) == (200, asked.cseq, asked.to_tag)
 
 
-def test_a_question_for_an_offer_that_has_crossed_another_is_asked_again(tmp_path):
+def test_offerless_reinvite_is_retried_after_491(tmp_path):
     """RFC 3261 §14.1."""
     office = Consulted(tmp_path)
     first = office.third.last("INVITE")

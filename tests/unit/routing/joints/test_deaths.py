@@ -1,4 +1,4 @@
-"""A worker that dies while it joins two calls: no event from outside marks that moment."""
+"""Tests for worker crashes in the middle of bridging, where no external event marks the step."""
 
 from contextlib import suppress
 
@@ -15,10 +15,10 @@ SAID = "v=0\r\nc=IN IP4 192.0.2.1\r\nm=audio 4000 RTP/AVP 0\r\n"
 
 
 class Killed(Exception):
-    """The end of a worker."""
+    """Raised to simulate a worker crash."""
 
 
-def test_calls_that_are_half_joined_are_joined_by_the_next_worker(tmp_path, monkeypatch):
+def test_half_bridged_calls_are_completed_by_replacement_worker(tmp_path, monkeypatch):
     office = Office(tmp_path, "101", "102", "103")
     third = office.phones["103"]
     second = office.phones["102"] = Phone("102", "192.0.2.2:5060")
@@ -52,9 +52,7 @@ def test_calls_that_are_half_joined_are_joined_by_the_next_worker(tmp_path, monk
 
 
 @pytest.mark.parametrize("is_command", [False, True])
-def test_the_new_party_has_an_offer_though_a_worker_dies_as_it_makes_that(
-    tmp_path, monkeypatch, is_command
-):
+def test_target_gets_offer_despite_crash_while_building_it(tmp_path, monkeypatch, is_command):
     office, Office.last = Office(tmp_path, "101", "102", "103"), None
     third = office.phones["103"]
     first = office.phones["carrier"] = DeskPhone("49301234567", "198.51.100.7:5060")
@@ -84,6 +82,6 @@ def test_the_new_party_has_an_offer_though_a_worker_dies_as_it_makes_that(
 
 
 def carried(office: Office) -> bytes:
-    """The call that is being transferred."""
+    """Return the key of the dialog that is being transferred."""
     rows = office.world.dialog_table.scan(0, 100)[0]
     return next(key for key, payload in rows if plan_in(payload) is not None)

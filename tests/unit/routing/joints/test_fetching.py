@@ -1,4 +1,4 @@
-"""Who fetches a caller is answered with what that one has said last, if it fits."""
+"""Tests for retrieving a parked call, reusing the parked caller's latest SDP if compatible."""
 
 import pytest
 
@@ -26,7 +26,7 @@ OWN = described(5000, host="192.0.2.1")
 
 
 class Fetching(Office):
-    """A carrier's caller waits at a place, and 101 fetches him."""
+    """A carrier's caller is parked in a slot, and 101 retrieves the call."""
 
     def __init__(self, folder, said: str = CARRIER, own: str = OWN) -> None:
         super().__init__(folder, "101", policy=POLICY)
@@ -34,32 +34,33 @@ class Fetching(Office):
         self.carrier = self.phones["carrier"] = DeskPhone("49301234567", "198.51.100.7:5060")
         self.call(self.carrier, said)
         ((key, _),) = self.world.dialog_table.scan(0, 9)[0]
-        assert self.world.joints.open(key).join(GATEWAY, b"carrier", 0)  # where it counts on
+        # the call keeps counting against its gateway
+        assert self.world.joints.open(key).join(GATEWAY, b"carrier", 0)
         self.call(self.desk, own)
 
     def call(self, phone, said: str) -> None:
-        """Call the place."""
+        """Call the parking slot from `phone`."""
         self.send(phone, phone.request("INVITE", "sip:701@example.com", headers=SDP, body=said))
         self.send(phone, phone.ack(phone.final_response()))
         self.turn(1)
 
     def answer(self, phone, text: str = "", status: int = 200) -> None:
-        """Answer the last INVITE."""
+        """Respond to the last INVITE that `phone` received."""
         self.send(phone, phone.reply(status, "INVITE", headers=SDP if text else "", body=text))
         self.turn(1)
 
     def asked(self, phone) -> list[str]:
-        """What a phone has been asked."""
+        """Return the methods of the requests that `phone` received, without retransmissions."""
         return list({each.data: each.method for each in phone.received if each.is_request}.values())
 
 
 def assert_joined(office) -> None:
-    """What one says reaches the other."""
+    """Assert that an in-dialog request from the retriever reaches the parked caller."""
     office.send(office.desk, office.desk.in_dialog("INFO"))
     assert office.asked(office.carrier)[-1] == "INFO"
 
 
-def test_he_hears_him_at_once(tmp_path):
+def test_retriever_is_answered_with_sdp_of_parked_caller(tmp_path):
     office = Fetching(tmp_path)
     desk, carrier = office.desk, office.carrier
     assert desk.final_response().body.decode() == CARRIER
@@ -79,7 +80,7 @@ def test_he_hears_him_at_once(tmp_path):
         (described(4000, more="a=crypto:1"), described(5000, more="a=crypto:1")),
     ],
 )
-def test_what_does_not_fit_is_asked_for(tmp_path, said, own):
+def test_incompatible_sdp_is_renegotiated(tmp_path, said, own):
     office = Fetching(tmp_path, said, own)
     desk, carrier = office.desk, office.carrier
     answer = desk.final_response().body
@@ -92,7 +93,7 @@ def test_what_does_not_fit_is_asked_for(tmp_path, said, own):
     assert_joined(office)
 
 
-def test_who_names_another_port_is_found_there(tmp_path):
+def test_changed_media_port_of_parked_caller_is_renegotiated(tmp_path):
     office = Fetching(tmp_path)
     desk, carrier = office.desk, office.carrier
     office.answer(carrier, described(4002))
@@ -103,14 +104,14 @@ def test_who_names_another_port_is_found_there(tmp_path):
     assert_joined(office)
 
 
-def test_who_fetches_him_may_say_more_before_he_is_there(tmp_path):
+def test_retriever_may_send_reinvite_before_bridging(tmp_path):
     office = Fetching(tmp_path)
     desk, more = office.desk, described(5000, host="192.0.2.1") + "m=video 7000 RTP/AVP 34\r\n"
     office.send(desk, desk.in_dialog("INVITE", headers=SDP, body=more))
     assert len(parse_description(desk.final_response().body).streams) == 2
 
 
-def test_only_one_fetches_him(tmp_path):
+def test_second_retriever_gets_486(tmp_path):
     office = Fetching(tmp_path)
     late = office.phones["late"] = DeskPhone("late", "198.51.100.8:5060")
     office.send(late, late.request("INVITE", "sip:701@example.com", headers=SDP, body=OWN))
@@ -120,7 +121,7 @@ def test_only_one_fetches_him(tmp_path):
     assert [each.refuser for each in records if each.end_code == 486] == [b"limit parked"]
 
 
-def test_who_fetches_him_is_not_given_up_if_the_next_worker_looks(tmp_path):
+def test_replacement_worker_continues_retrieval(tmp_path):
     office = Fetching(tmp_path)
     keys = [key for key, _ in office.world.dialog_table.scan(0, 9)[0]]
     office.world.start_worker()
@@ -133,7 +134,7 @@ def test_who_fetches_him_is_not_given_up_if_the_next_worker_looks(tmp_path):
 
 
 class Untold(Fetching):
-    """The worker that has his call dies as it is told of who fetches him."""
+    """A retrieval in which the parked call's worker crashes as it is notified of the retriever."""
 
     def call(self, phone, said: str) -> None:
         if phone is self.desk:
@@ -141,7 +142,7 @@ class Untold(Fetching):
         super().call(phone, said)
 
 
-def test_he_can_be_fetched_again_if_that_was_forgotten_with_a_worker(tmp_path):
+def test_call_can_be_retrieved_again_after_retrieval_lost_in_crash(tmp_path):
     office, Office.last = Untold(tmp_path), None
     desk, carrier = office.desk, office.carrier
     office.world.start_worker()
@@ -149,7 +150,7 @@ def test_he_can_be_fetched_again_if_that_was_forgotten_with_a_worker(tmp_path):
     for _ in range(4):
         Telling(office.world.joints).sweep()
         office.turn(1)
-    for _ in range(2):  # he hears of somebody who has gone, and that he waits on
+    for _ in range(2):  # one re-INVITE for the departed retriever, one to park the caller again
         office.answer(carrier, CARRIER)
     Fetching.call(office, desk, OWN)
     office.answer(carrier, CARRIER)
@@ -157,7 +158,7 @@ def test_he_can_be_fetched_again_if_that_was_forgotten_with_a_worker(tmp_path):
 
 
 class Late(Fetching):
-    """He hangs up before the ACK of who fetches him is there."""
+    """A retrieval in which the parked caller hangs up before the retriever's ACK arrives."""
 
     def call(self, phone, said: str) -> None:
         if phone is self.carrier:
@@ -169,13 +170,13 @@ class Late(Fetching):
         self.turn(1)
 
 
-def test_who_comes_too_late_is_let_go(tmp_path):
+def test_retriever_gets_bye_if_parked_caller_has_hung_up(tmp_path):
     office = Late(tmp_path)
     assert office.asked(office.desk) == ["BYE"]
 
 
 class Both(Fetching):
-    """Another one calls the place before the ACK of who fetches him is there."""
+    """A retrieval in which a second phone calls the slot before the first retriever's ACK."""
 
     def call(self, phone, said: str) -> None:
         if phone is self.carrier:
@@ -189,21 +190,21 @@ class Both(Fetching):
         self.turn(1)
 
 
-def test_of_two_who_fetch_him_at_once_the_second_is_let_go(tmp_path):
+def test_second_of_two_concurrent_retrievers_gets_bye(tmp_path):
     office = Both(tmp_path)
     assert office.asked(office.late) == ["BYE"]
     office.answer(office.carrier, CARRIER)
     assert_joined(office)
 
 
-def test_nobody_is_fetched_before_somebody_plays_to_him(tmp_path):
+def test_call_cannot_be_retrieved_before_media_server_answers(tmp_path):
     office = Office(tmp_path, "101", "102", policy=with_registrar(parks_with_music))
     for phone in office.phones.values():
         office.send(phone, phone.request("INVITE", "sip:701@example.com", headers=SDP, body=OWN))
     assert [each.received[-1].status for each in office.phones.values()] == [100, 486]
 
 
-def test_if_he_refuses_he_waits_on(tmp_path):
+def test_caller_stays_parked_after_rejecting_reinvite(tmp_path):
     office = Fetching(tmp_path)
     office.answer(office.carrier, status=488)
     assert office.asked(office.desk) == ["BYE"]
@@ -213,7 +214,7 @@ def test_if_he_refuses_he_waits_on(tmp_path):
 
 
 class Leaving(Consulted):
-    """102 has called a place, where he leaves who talks to him."""
+    """An attended transfer to a parking slot: 102 calls the slot, then transfers the carrier."""
 
     def call(self, caller, callee, offer: str, answer: str, **options: str) -> None:
         if callee is not self.third:
@@ -225,7 +226,7 @@ class Leaving(Consulted):
 
 
 @pytest.mark.parametrize("status", [200, 488])
-def test_whoever_has_called_the_place_leaves_or_waits_on(tmp_path, status):
+def test_attended_park_replaces_transferor_in_slot_unless_it_fails(tmp_path, status):
     office = Leaving(tmp_path, policy=POLICY)
     office.answer(office.carrier, CARRIER, status)
     office.turn(3)
@@ -235,7 +236,7 @@ def test_whoever_has_called_the_place_leaves_or_waits_on(tmp_path, status):
 
 
 def come_for_him(office: Office) -> DeskPhone:
-    """101 calls the place, and is answered."""
+    """Call the parking slot from 101, send the ACK and return that phone."""
     Office.last, desk = None, office.phones["101"]
     office.send(desk, desk.request("INVITE", "sip:701@example.com", headers=SDP, body=OWN))
     assert desk.final_response().status == 200
@@ -244,7 +245,7 @@ def come_for_him(office: Office) -> DeskPhone:
 
 
 def assert_fetched(office: Moving, desk: DeskPhone) -> None:
-    """Within some seconds he talks to who has come for him."""
+    """Assert that the parked caller is bridged to `desk` within five seconds."""
     said = {desk: OWN, office.carrier: CARRIER}
     done = {each.branch for each in office.carrier.received}
     for _ in range(5):
@@ -260,7 +261,7 @@ def assert_fetched(office: Moving, desk: DeskPhone) -> None:
 
 
 @pytest.mark.parametrize("then", ["answers", "is silent", "a worker dies"])
-def test_he_is_fetched_before_who_has_left_him_there_has_answered_his_bye(tmp_path, then):
+def test_call_is_retrieved_before_parker_responds_to_bye(tmp_path, then):
     office = Leaving(tmp_path, policy=POLICY)
     office.answer(office.carrier, CARRIER)
     assert office.second.last("BYE")
@@ -273,14 +274,14 @@ def test_he_is_fetched_before_who_has_left_him_there_has_answered_his_bye(tmp_pa
 
 
 class Arriving(Moving):
-    """102 transfers him to a place, and he has yet to answer the re-INVITE."""
+    """A blind transfer to a parking slot whose re-INVITE to the transferee is still pending."""
 
     def refer(self) -> None:
         refer = self.second.in_dialog("REFER", headers="Refer-To: <sip:701@example.com>")
         self.send(self.second, refer)
 
 
-def test_he_is_fetched_while_he_is_on_his_way_to_the_place(tmp_path):
+def test_call_is_retrieved_while_park_is_still_in_progress(tmp_path):
     office = Arriving(tmp_path, policy=POLICY)
     moving = office.carrier.last("INVITE")
     desk = come_for_him(office)
@@ -290,7 +291,7 @@ def test_he_is_fetched_while_he_is_on_his_way_to_the_place(tmp_path):
     assert_fetched(office, desk)
 
 
-def test_nobody_is_called_back_for_who_is_still_on_his_way(tmp_path):
+def test_no_recall_while_park_is_still_in_progress(tmp_path):
     async def policy(request) -> None:
         if request.method == "REFER":
             (await request.transfer()).park(b"701", seconds=1, back_to="sip:103@example.com")
@@ -306,7 +307,7 @@ def test_nobody_is_called_back_for_who_is_still_on_his_way(tmp_path):
 
 
 class Played(Consulted):
-    """102 has called a place where a media server plays, and leaves who talks to him there."""
+    """An attended transfer to a parking slot for which a media server plays the music."""
 
     def consult(self, **options: str) -> Message:
         line = self.line
@@ -318,7 +319,7 @@ class Played(Consulted):
         return line.final_response()
 
 
-def test_who_is_left_with_a_media_server_after_a_consultation_has_the_place(tmp_path):
+def test_attended_park_with_media_server_can_be_retrieved(tmp_path):
     office = Played(tmp_path, policy=with_registrar(parks_with_music))
     office.answer(office.phones["moh"], described(7000))
     office.answer(office.carrier, CARRIER)
@@ -337,16 +338,16 @@ BOB = b"sip:bob@example.com"
             b"sip:carol@example.com",
         ),
         (DialogRecord(b"", from_uri=BOB, transferred_by=b"b2b_bridge"), b""),
-        (DialogRecord(b"", from_uri=BOB), b""),  # he has come by himself
+        (DialogRecord(b"", from_uri=BOB), b""),  # the caller dialled the slot directly
         (DialogRecord(b"", from_uri=BOB, joined=Joint(is_caller=1).encode()), BOB),
     ],
 )
-def test_whom_he_comes_back_to(record, who):
-    """Who had called the place before has left him there, after a consultation."""
+def test_recall_target_of_parked_call(record, who):
+    """After an attended park, the recall goes to the party that first called the slot."""
     assert who_parked(record) == who
 
 
-def test_who_waits_is_told_the_address_that_he_has_called(tmp_path):
+def test_parked_caller_gets_address_of_listener_it_called(tmp_path):
     world = World(
         tmp_path,
         POLICY,
@@ -360,7 +361,7 @@ def test_who_waits_is_told_the_address_that_he_has_called(tmp_path):
     assert b"192.0.2.100" not in answer.data
 
 
-def test_each_description_that_who_waits_gets_has_a_later_version(tmp_path):
+def test_sdp_version_increases_for_parked_caller(tmp_path):
     """RFC 3264 §8."""
     office = Office(tmp_path, "101", policy=POLICY)
     phone = office.phones["101"]
@@ -371,7 +372,7 @@ def test_each_description_that_who_waits_gets_has_a_later_version(tmp_path):
     assert versions[1] == versions[0] + 1
 
 
-def test_he_waits_with_the_media_server_that_has_answered(tmp_path):
+def test_call_is_parked_only_with_media_server_that_answered(tmp_path):
     office = Office(tmp_path, "101", "102", policy=with_registrar(parks_with_music))
     first, second = office.phones.values()
     media = office.phones["moh"] = DeskPhone("moh", "192.0.2.9:5060")
@@ -381,8 +382,8 @@ def test_he_waits_with_the_media_server_that_has_answered(tmp_path):
     assert second.final_response().status == 486
 
 
-def test_a_policy_parks_new_calls_and_transfers_those_that_are_up(tmp_path):
-    """For a day at most."""
+def test_park_requires_new_call_and_transfer_an_established_one(tmp_path):
+    """The parking time is limited to one day."""
     refused = []
 
     async def policy(request) -> None:
@@ -403,16 +404,16 @@ def test_a_policy_parks_new_calls_and_transfers_those_that_are_up(tmp_path):
     assert refused[3:] == ["INVITE"]
 
 
-def test_what_names_no_media_answers_nothing():
+def test_sdp_without_media_is_not_an_answer():
     assert not is_answer(b"v=0\r\n", b"v=0\r\n")
 
 
 @pytest.mark.parametrize(("old", "new"), [("audio", "video"), ("AVP", "SAVP")])
-def test_another_medium_or_profile_is_no_answer(old, new):
+def test_sdp_with_other_media_type_or_profile_is_not_an_answer(old, new):
     assert not is_answer(CARRIER.replace(old, new).encode(), OWN.encode())
 
 
-def test_nobody_is_called_for_who_has_hung_up_at_a_media_server(tmp_path):
+def test_no_recall_after_caller_parked_at_media_server_hangs_up(tmp_path):
     flow, said = Flow(tmp_path), f'headers="{SDP}" body=media'
     flow.run(["world policy=parks_with_music dialogs=99", "phone alice 192.0.2.1:5060"])
     flow.run(["registered bob 192.0.2.2:5060", "phone moh 192.0.2.9:5060"])
@@ -421,7 +422,7 @@ def test_nobody_is_called_for_who_has_hung_up_at_a_media_server(tmp_path):
     assert [line.partition(" sip")[0] for line in sent] == ["moh <- BYE"]
 
 
-def test_he_waits_for_just_so_many_seconds(tmp_path):
+def test_parked_call_times_out_after_given_seconds(tmp_path):
     async def policy(request) -> None:
         request.relay() if request.in_dialog else request.park(b"701", seconds=5)
 
@@ -433,7 +434,7 @@ def test_he_waits_for_just_so_many_seconds(tmp_path):
         assert [each.method for each in phone.received if each.is_request] == asked
 
 
-def test_who_leaves_a_place_stays_in_his_other_profiles(tmp_path):
+def test_leaving_a_slot_keeps_other_profiles(tmp_path):
     office = Office(tmp_path, "101", policy=POLICY)
     come_for_him(office)
     ((key, _),) = office.world.dialog_table.scan(0, 9)[0]

@@ -1,4 +1,7 @@
-"""Who is moved makes an offer first, and a media server or the new party answers it."""
+"""Tests for music on hold during a transfer, and for calls set up by a command.
+
+The transferee makes the SDP offer; a media server or the transfer target answers it.
+"""
 
 import pytest
 
@@ -23,7 +26,7 @@ MUSIC = described(7000, "0", host="192.0.2.9")
 
 
 class Waiting(Moving):
-    """Somebody who is transferred waits at a media server."""
+    """A transfer during which a media server plays music on hold to the transferee."""
 
     def __init__(self, folder) -> None:
         super().__init__(folder, policy=with_registrar(plays_music_to_an_offer))
@@ -32,7 +35,7 @@ class Waiting(Moving):
         assert self.carrier.last("INVITE").body == b""
 
 
-def test_the_media_server_answers_his_offer(tmp_path):
+def test_media_server_answers_offer_of_transferee(tmp_path):
     office = Waiting(tmp_path)
     third, carrier, media = office.third, office.carrier, office.media
     office.answer(carrier, CARRIER)
@@ -44,15 +47,15 @@ def test_the_media_server_answers_his_offer(tmp_path):
     office.answer(third, THIRD)
     assert carrier.last("INVITE").body.decode() == THIRD
     office.answer(carrier, described(4000, "0"))
-    assert office.news(third) == ["INVITE", "ACK"]  # the first one, repeated
+    assert office.news(third) == ["INVITE", "ACK"]  # the INVITE is a retransmission of the first
     assert office.news(media) == ["BYE"]
     assert office.news(office.second)[-1] == "BYE"
 
 
-def test_who_makes_no_offer_gets_one(tmp_path):
+def test_transferee_that_makes_no_offer_gets_media_servers_offer(tmp_path):
     office = Waiting(tmp_path)
     carrier, media = office.carrier, office.media
-    office.answer(carrier, CARRIER, status=488)  # as RFC 3261 §21.4.26 has it
+    office.answer(carrier, CARRIER, status=488)  # a 488 may carry SDP (RFC 3261 §21.4.26)
     assert media.last("INVITE").body == b""
     office.answer(media, MUSIC)
     assert carrier.last("INVITE").body.decode() == MUSIC
@@ -62,7 +65,7 @@ def test_who_makes_no_offer_gets_one(tmp_path):
     assert carrier.last("INVITE").body.decode() == THIRD
 
 
-def test_an_offer_that_has_crossed_another_is_asked_for_again_but_not_for_ever(tmp_path):
+def test_offerless_reinvite_is_retried_after_491_a_limited_number_of_times(tmp_path):
     """RFC 3261 §14.1."""
     office = Waiting(tmp_path)
     carrier, media = office.carrier, office.media
@@ -75,7 +78,7 @@ def test_an_offer_that_has_crossed_another_is_asked_for_again_but_not_for_ever(t
     assert media.last("INVITE").body == b""
 
 
-def test_music_ends_with_the_call_though_the_new_party_is_silent(tmp_path):
+def test_music_ends_with_call_while_target_is_still_ringing(tmp_path):
     office = Waiting(tmp_path)
     office.answer(office.carrier, CARRIER)
     office.answer(office.media, MUSIC)
@@ -86,7 +89,7 @@ def test_music_ends_with_the_call_though_the_new_party_is_silent(tmp_path):
     assert [office.news(phone)[-1] for phone in (office.media, office.third)] == ["BYE", "CANCEL"]
 
 
-def test_who_waits_for_an_answer_makes_no_other_offer(tmp_path):
+def test_new_offer_while_previous_is_unanswered_gets_491(tmp_path):
     office = Waiting(tmp_path)
     office.answer(office.carrier, CARRIER)
     change = office.carrier.in_dialog("INVITE", headers=SDP, body=described(4002))
@@ -94,7 +97,7 @@ def test_who_waits_for_an_answer_makes_no_other_offer(tmp_path):
 
 
 @pytest.mark.parametrize("status", [503, 180, 0, 300])
-def test_without_music_he_is_on_hold(tmp_path, status):
+def test_transferee_is_put_on_hold_if_media_server_fails(tmp_path, status):
     office = Waiting(tmp_path)
     carrier, media = office.carrier, office.media
     office.answer(carrier, CARRIER)
@@ -109,8 +112,8 @@ def test_without_music_he_is_on_hold(tmp_path, status):
     assert_given_back(office)
 
 
-def test_of_two_media_servers_the_one_that_has_answered_is_let_go_with_the_call(tmp_path):
-    """He has yet to take its offer, so it has had no ACK."""
+def test_only_media_server_fork_that_answered_gets_ack_and_bye(tmp_path):
+    """The transferee has not answered the media server's offer yet, so no ACK has been sent."""
     office = Waiting(tmp_path)
     carrier, media = office.carrier, office.media
     office.answer(carrier, status=488)
@@ -123,7 +126,7 @@ def test_of_two_media_servers_the_one_that_has_answered_is_let_go_with_the_call(
     }
 
 
-def test_the_new_party_may_answer_first(tmp_path):
+def test_target_may_answer_before_media_server(tmp_path):
     office = Waiting(tmp_path)
     third, carrier, media = office.third, office.carrier, office.media
     office.answer(carrier, CARRIER)
@@ -136,8 +139,8 @@ def test_the_new_party_may_answer_first(tmp_path):
     assert office.news(third) == ["INFO"]
 
 
-def test_the_new_party_has_all_time_to_agree(tmp_path):
-    """Neither the limit nor a media server that refuses ends what both agree on."""
+def test_renegotiation_with_target_outlasts_music_timeout(tmp_path):
+    """Neither the music timeout nor a rejection by the media server aborts the renegotiation."""
     office = Waiting(tmp_path)
     third, carrier = office.third, office.carrier
     office.answer(carrier, described(4000, "0 8 9"))
@@ -151,7 +154,7 @@ def test_the_new_party_has_all_time_to_agree(tmp_path):
     assert office.news(office.second)[-1] == "BYE"
 
 
-def test_a_media_server_without_media_plays_nothing(tmp_path):
+def test_media_server_2xx_without_sdp_gets_bye(tmp_path):
     office = Waiting(tmp_path)
     office.answer(office.carrier, CARRIER)
     office.answer(office.media)
@@ -161,7 +164,7 @@ def test_a_media_server_without_media_plays_nothing(tmp_path):
     assert office.carrier.last("ACK").body == on_hold(CARRIER.encode())
 
 
-def test_a_media_server_that_answers_too_late_holds_nothing_up(tmp_path):
+def test_late_2xx_from_media_server_does_not_delay_transfer(tmp_path):
     office = Waiting(tmp_path)
     office.answer(office.carrier, CARRIER)
     office.answer(office.media, status=180)
@@ -174,8 +177,11 @@ def test_a_media_server_that_answers_too_late_holds_nothing_up(tmp_path):
 
 @pytest.mark.parametrize("offer", [CARRIER, ""])
 @pytest.mark.parametrize("first", [MUSIC, ""])
-def test_of_two_media_servers_the_second_is_let_go(tmp_path, offer, first):
-    """Whether the first one plays or not. An offer has an answer (RFC 3261 §13.2.2.4)."""
+def test_second_media_server_fork_gets_ack_and_bye(tmp_path, offer, first):
+    """This applies whether or not the first fork plays.
+
+    An offer is answered (RFC 3261 §13.2.2.4).
+    """
     office = Waiting(tmp_path)
     media = office.media
     office.answer(office.carrier, offer, 200 if offer else 488)
@@ -192,7 +198,7 @@ def test_of_two_media_servers_the_second_is_let_go(tmp_path, offer, first):
     assert late == [ack, ("BYE", b""), ack]
 
 
-def test_a_media_server_is_let_go_that_answers_while_he_is_moved(tmp_path):
+def test_media_server_answering_after_target_gets_bye(tmp_path):
     office = Waiting(tmp_path)
     office.answer(office.carrier, status=488)
     office.answer(office.third, THIRD)
@@ -201,7 +207,7 @@ def test_a_media_server_is_let_go_that_answers_while_he_is_moved(tmp_path):
     assert office.carrier.last("INVITE").body.decode() == THIRD
 
 
-def test_who_moves_in_his_offer_gets_one_ack_there(tmp_path):
+def test_ack_goes_once_to_new_contact_of_transferee(tmp_path):
     office = Waiting(tmp_path)
     carrier, there = office.carrier, "sip:elsewhere@198.51.100.7:5060"
     office.answer(carrier, status=491)
@@ -212,8 +218,8 @@ def test_who_moves_in_his_offer_gets_one_ack_there(tmp_path):
     assert acks[1:] == [(there.encode(), MUSIC.encode())]
 
 
-def test_who_hangs_up_leaves_nobody_waiting(tmp_path):
-    """Neither the media server nor a new party that has yet to agree."""
+def test_transferee_hangup_ends_all_legs(tmp_path):
+    """Both the media server and a transfer target that is still renegotiating get a BYE."""
     office = Waiting(tmp_path)
     carrier = office.carrier
     office.answer(carrier, described(4000, "0 8 9"))
@@ -225,7 +231,7 @@ def test_who_hangs_up_leaves_nobody_waiting(tmp_path):
     assert [office.news(phone)[-1] for phone in (office.media, office.third)] == ["BYE"] * 2
 
 
-def test_a_media_server_whose_offer_he_refuses_has_an_answer(tmp_path):
+def test_media_server_gets_sdp_answer_when_transferee_rejects_offer(tmp_path):
     office = Waiting(tmp_path)
     office.answer(office.carrier, status=488)
     office.answer(office.media, MUSIC)
@@ -235,7 +241,7 @@ def test_a_media_server_whose_offer_he_refuses_has_an_answer(tmp_path):
 
 
 @pytest.mark.parametrize("is_taken", [False, True])
-def test_nobody_is_put_on_hold_who_has_hung_up_or_is_about_to_be_left(tmp_path, is_taken):
+def test_transferor_is_not_put_on_hold_after_bye_or_target_answer(tmp_path, is_taken):
     office = Waiting(tmp_path)
     second, media = office.second, office.media
     office.answer(office.carrier, CARRIER)
@@ -248,7 +254,7 @@ def test_nobody_is_put_on_hold_who_has_hung_up_or_is_about_to_be_left(tmp_path, 
     assert "INVITE" not in office.news(second)
 
 
-def test_who_is_given_back_and_does_not_want_to_be_is_on_hold(tmp_path):
+def test_transferor_is_put_on_hold_if_transferee_rejects_reconnect(tmp_path):
     office = Waiting(tmp_path)
     office.answer(office.carrier, CARRIER)
     office.answer(office.media, MUSIC)
@@ -258,7 +264,7 @@ def test_who_is_given_back_and_does_not_want_to_be_is_on_hold(tmp_path):
     assert office.second.last("ACK").body == on_hold(described(5000).encode())
 
 
-def test_his_call_ends_if_nobody_takes_him_back(tmp_path):
+def test_call_ends_if_transferor_rejects_reconnect(tmp_path):
     office = Waiting(tmp_path)
     office.answer(office.carrier, CARRIER)
     office.answer(office.media, MUSIC)
@@ -270,7 +276,7 @@ def test_his_call_ends_if_nobody_takes_him_back(tmp_path):
 
 
 @pytest.mark.parametrize("is_late", [False, True])
-def test_the_new_party_may_refuse_first(tmp_path, is_late):
+def test_target_may_reject_before_media_server_answers(tmp_path, is_late):
     office = Waiting(tmp_path)
     carrier = office.carrier
     if is_late:
@@ -283,8 +289,8 @@ def test_the_new_party_may_refuse_first(tmp_path, is_late):
 
 
 @pytest.mark.parametrize("step", ["asked", "called", "heard", "moved"])
-def test_the_next_worker_goes_on(tmp_path, step):
-    """What was sent is sent again."""
+def test_replacement_worker_resumes_music_on_hold_at_any_step(tmp_path, step):
+    """Pending requests are retransmitted."""
     office = Waiting(tmp_path)
     third, carrier, media = office.third, office.carrier, office.media
     if step == "asked":
@@ -312,7 +318,7 @@ def test_the_next_worker_goes_on(tmp_path, step):
 
 
 class Connecting(Office):
-    """A command connects 101 with 102, who answers what 101 offers."""
+    """A click-to-dial call: a command connects 101 with 102, which answers 101's SDP offer."""
 
     def __init__(self, folder, own: str = CARRIER, asks: bool = True) -> None:
         super().__init__(folder, "101", "102")
@@ -327,13 +333,13 @@ class Connecting(Office):
     answer, asked = Moving.answer, Fetching.asked
 
 
-def test_the_second_party_answers_the_first(tmp_path):
+def test_second_party_answers_offer_of_first_party(tmp_path):
     office = Connecting(tmp_path)
     first, second = office.first, office.second
     assert second.last("INVITE").body.decode() == CARRIER
     names = [phone.last("INVITE").from_addr.display for phone in (first, second)]
     assert names == [b"For 101", b"For 102"]
-    office.send(first, first.sent_before("200"))  # whose ACK has to wait for an answer
+    office.send(first, first.sent_before("200"))  # the ACK must wait for the SDP answer
     office.turn()
     assert office.asked(first) == ["INVITE"]
     office.answer(second, THIRD)
@@ -341,14 +347,14 @@ def test_the_second_party_answers_the_first(tmp_path):
     assert (office.asked(second), second.last("ACK").body) == (["INVITE", "ACK"], b"")
     office.send(first, first.sent_before("200"))
     office.turn()
-    assert [each.method for each in first.received[-2:]] == ["ACK", "ACK"]  # it was lost
+    assert [each.method for each in first.received[-2:]] == ["ACK", "ACK"]  # the first ACK was lost
     office.send(first, first.in_dialog("INFO"))
     assert office.asked(second)[-1] == "INFO"
 
 
 @pytest.mark.parametrize("own", [CARRIER, described(4000, more="a=crypto:1")])
-def test_the_first_party_does_not_wait_for_ever(tmp_path, own):
-    """Nor for somebody who cannot be told what it offers."""
+def test_first_party_is_put_on_hold_if_second_is_slow(tmp_path, own):
+    """An offer that cannot be passed to the second party leads to hold immediately."""
     office = Connecting(tmp_path, own)
     first, second = office.first, office.second
     office.turn(5 if own == CARRIER else 0)
@@ -359,7 +365,7 @@ def test_the_first_party_does_not_wait_for_ever(tmp_path, own):
     assert office.asked(first) == ["INVITE", "ACK", "INVITE", "ACK"]
 
 
-def test_who_is_called_first_gets_its_ack_as_often_as_it_answers(tmp_path):
+def test_first_party_gets_ack_for_each_retransmitted_2xx(tmp_path):
     office = Connecting(tmp_path, asks=False)
     first = office.first
     assert office.asked(first) == ["INVITE", "ACK"]
@@ -370,7 +376,7 @@ def test_who_is_called_first_gets_its_ack_as_often_as_it_answers(tmp_path):
     assert [each.data for each in first.received[-3:]] == [acknowledged] * 3
 
 
-def test_of_two_phones_of_the_first_party_the_second_is_let_go(tmp_path):
+def test_second_fork_of_first_party_gets_ack_and_bye(tmp_path):
     office = Connecting(tmp_path)
     first = office.first
     office.send(first, first.reply(200, "INVITE", headers=SDP, body=CARRIER, tag="late"))
@@ -380,7 +386,7 @@ def test_of_two_phones_of_the_first_party_the_second_is_let_go(tmp_path):
     assert office.asked(office.second) == ["INVITE"]
 
 
-def test_the_first_party_gets_an_ack_before_its_bye(tmp_path):
+def test_first_party_gets_ack_before_bye(tmp_path):
     office = Connecting(tmp_path)
     office.answer(office.second, status=486)
     assert office.asked(office.first) == ["INVITE", "ACK", "BYE"]
@@ -389,7 +395,7 @@ def test_the_first_party_gets_an_ack_before_its_bye(tmp_path):
     assert not office.world.joints.home.hearers
 
 
-def test_the_next_worker_lets_the_second_party_answer(tmp_path):
+def test_replacement_worker_accepts_answer_of_second_party(tmp_path):
     office = Connecting(tmp_path)
     first, second = office.first, office.second
     office.world.start_worker()
@@ -399,7 +405,7 @@ def test_the_next_worker_lets_the_second_party_answer(tmp_path):
     assert (office.asked(first), first.last("ACK").body.decode()) == (["INVITE", "ACK"], THIRD)
 
 
-def test_the_second_phone_of_the_first_party_hangs_up_for_itself_alone(tmp_path):
+def test_bye_from_second_fork_of_first_party_does_not_end_call(tmp_path):
     office = Connecting(tmp_path)
     first, second = office.first, office.second
     office.send(first, first.reply(200, "INVITE", headers=SDP, body=CARRIER, tag="late"))
@@ -409,7 +415,7 @@ def test_the_second_phone_of_the_first_party_hangs_up_for_itself_alone(tmp_path)
     assert (first.last("ACK").to_tag, first.last("ACK").body.decode()) == (b"101", THIRD)
 
 
-def test_a_media_server_sees_as_much_of_who_waits_as_his_callee(tmp_path):
+def test_media_server_call_inherits_topology_hiding(tmp_path):
     async def hiding(request) -> None:
         if request.method == "INVITE" and not request.in_dialog:
             request.hide(user=True)
@@ -422,7 +428,7 @@ def test_a_media_server_sees_as_much_of_who_waits_as_his_callee(tmp_path):
     assert contact.startswith(b"<sip:49301234567@192.0.2.100")
 
 
-def test_a_first_party_whose_offer_is_too_long_to_be_kept_is_on_hold_at_once(tmp_path):
+def test_first_party_with_oversized_offer_is_put_on_hold_immediately(tmp_path):
     own = described(4000, more="a=" + "x" * DIALOG_SDP_BYTES)
     office = Connecting(tmp_path, own)
     assert office.first.last("ACK").body == on_hold(own.encode())

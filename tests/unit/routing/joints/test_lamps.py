@@ -1,4 +1,4 @@
-"""What lamps show of a transfer that the server carries out, and of who is parked."""
+"""Tests for BLF state during proxy-handled transfers and for parking slots."""
 
 import pytest
 
@@ -12,7 +12,7 @@ SDP = "Content-Type: application/sdp"
 
 
 class Phone(DeskPhone):
-    """One that hears of its transfers as well."""
+    """A desk phone that also accepts NOTIFYs for the refer event."""
 
     def notify(self, message: Message) -> None:
         if not (message.header(EVENT) or b"").startswith(b"refer"):
@@ -20,7 +20,7 @@ class Phone(DeskPhone):
 
 
 @pytest.mark.parametrize("calls", [False, True])
-def test_who_has_left_is_dark_and_who_was_reached_is_lit(tmp_path, calls):
+def test_blf_shows_transferor_idle_and_target_busy(tmp_path, calls):
     office = Office(tmp_path, "101", "102", "103")
     watcher, third = office.phones["101"], office.phones["103"]
     second = office.phones["102"] = Phone("102", "192.0.2.2:5060")
@@ -48,7 +48,7 @@ def test_who_has_left_is_dark_and_who_was_reached_is_lit(tmp_path, calls):
     assert watcher.lamps == {"102": "terminated", "103": "confirmed"}
 
 
-def test_the_lamp_of_a_parking_place(tmp_path):
+def test_blf_of_parking_slot(tmp_path):
     async def policy(request):
         if request.method != "SUBSCRIBE" or not await request.watch(strangers=True):
             await parks(request)

@@ -1,4 +1,4 @@
-"""Workers run for months without a garbage collector: nothing of a transfer stays in them."""
+"""Tests that transfers leak no memory, because workers run without garbage collection."""
 
 import gc
 
@@ -11,14 +11,14 @@ from tests.unit.routing.joints.test_offering import THIRD
 
 
 class Confused(Consulting):
-    """Who transfers names the very call in which he asks for it."""
+    """An attended transfer whose Replaces names the dialog that carries the REFER."""
 
     def consult(self, **options: str):
         return self.carrier.final_response()
 
 
-def test_a_call_is_not_joined_with_itself(tmp_path):
-    """It is named to the new party, as one that is not known here."""
+def test_call_is_not_bridged_to_itself(tmp_path):
+    """The Replaces is passed to the transfer target, as for an unknown dialog."""
     office = Confused(tmp_path, policies.cancels)
     (replaces,) = office.third.last("INVITE").named(b"Replaces")
     assert replaces.startswith(office.carrier.call_id.encode() + b";")
@@ -27,8 +27,8 @@ def test_a_call_is_not_joined_with_itself(tmp_path):
 
 
 @pytest.mark.parametrize("status", [0, 487, 200])
-def test_the_new_party_answers_when_the_call_is_long_forgotten(tmp_path, status):
-    """Or never. If it takes the call, it still hears that nobody is there."""
+def test_target_response_after_call_is_removed_leaks_nothing(tmp_path, status):
+    """The target may also never respond. A late 2xx still gets a BYE."""
     office = Mixture(tmp_path, policies.cancels)
     office.hang_up("carrier")
     office.react("102")
@@ -44,7 +44,7 @@ def test_the_new_party_answers_when_the_call_is_long_forgotten(tmp_path, status)
     office.assert_nothing_is_left()
 
 
-def test_who_is_put_on_hold_by_the_next_worker_leaves_no_cycle(tmp_path):
+def test_hold_by_replacement_worker_leaves_no_reference_cycle(tmp_path):
     office = Consulting(tmp_path, policies.cancels)
     office.answer(office.third, THIRD)
     office.world.worker.hand_over = lambda *told: True

@@ -1,6 +1,7 @@
-"""Transfers whose steps come in any order: whoever is left talks to somebody.
+"""Randomised transfer tests: in any order of events, no party is left without a peer.
 
-`mixtures` has a row for each: what happened, and all that came of it, as in `heard`.
+The file "mixtures" has one snapshot row per seed, with the events and their outcome in the same
+format as the file "heard".
 """
 
 from __future__ import annotations
@@ -32,16 +33,17 @@ POLICIES = [
     *(policies.plays_music_to_an_offer, policies.plays_music_and_dismisses, policies.dismisses),
 ]
 SAID = {"carrier": CARRIER, "102": described(5000), "103": THIRD, "moh": described(7000, "0")}
-SAID |= {"line": described(5002), "101": described(4500)}  # the first is a second one of 102
+SAID |= {"line": described(5002), "101": described(4500)}  # "line" is the second line of 102
 WANTED = ("INVITE", "UPDATE", "BYE", "CANCEL")
 EVENTS = ["a worker dies", "time passes", "hangs up", "hangs up", "repeats itself", "moves"]
 EVENTS += ["transfers", "is ended", *["answers"] * 9]
 SEEDS = [165, 107, 182, 264, 13, 232, 58, 61, 96, 163, 155, 218, 259, 196, 184, 109, 28, 190, 120]
-SEEDS += [256, 35, 127, 274, 12, 23, 262, 289, 60, 82, 112]  # of 300 those that come everywhere
+# chosen from 300 seeds for full coverage
+SEEDS += [256, 35, 127, 274, 12, 23, 262, 289, 60, 82, 112]
 
 
 class Mixture(Moving):
-    """Each phone answers when it likes to, as it likes to, or hangs up; a worker may die."""
+    """A transfer in which phones respond or hang up at random, and workers may crash."""
 
     def __init__(self, folder, policy, chance: random.Random | None = None) -> None:
         self.chance = chance
@@ -49,12 +51,12 @@ class Mixture(Moving):
         self.gone: set[str] = set()
         self.byes: dict[str, bytes] = {}
         super().__init__(folder, policy=policies.with_registrar(policy))
-        Office.last = None  # it has no row in `heard`
+        Office.last = None  # no snapshot row in the file "heard"
         self.phones["moh"] = DeskPhone("moh", "192.0.2.9:5060")
         self.turn(1)
 
     def connect(self, said: str) -> None:
-        """Either of both calls the other; perhaps this call, or only later ones have an engine."""
+        """Set up the first call in a random direction, with a media relay now, later or never."""
         draws = [self.chance.random() if self.chance else 1 for _ in range(2)]
         make_engines = partial(Engines, self.world, music="/music.wav")
         self.engines = make_engines() if draws[0] < 0.25 else None
@@ -70,13 +72,13 @@ class Mixture(Moving):
         self.answered.add((callee.last("INVITE").branch, "INVITE"))
 
     def wanted(self, name: str) -> list[str]:
-        """What a phone has yet to answer."""
+        """Return the methods of the requests that phone `name` has not responded to yet."""
         heard = [each for each in self.phones[name].received if each.is_request]
         heard = [each for each in heard if (each.branch, each.method) not in self.answered]
         return [each.method for each in heard if each.method in WANTED]
 
     def react(self, name: str, status: int = 200, said: str | None = None) -> None:
-        """Answer the last of it."""
+        """Respond to the latest pending request of phone `name`."""
         phone, method = self.phones[name], self.wanted(name)[-1]
         if (method, status) != ("INVITE", 180):
             asked = [each for each in phone.received if each.method == method]
@@ -95,7 +97,7 @@ class Mixture(Moving):
             self.react(name, 487)
 
     def hang_up(self, name: str) -> None:
-        """If it is in a call."""
+        """Send a BYE from phone `name` if it is in a call."""
         phone = self.phones[name]
         if phone.peer and name not in self.gone:
             self.byes[name] = phone.in_dialog("BYE")
@@ -103,18 +105,18 @@ class Mixture(Moving):
             self.gone.add(name)
 
     def sweep(self) -> None:
-        """The timekeeper tells of what is due."""
+        """Run the timekeeper's sweep and deliver the resulting messages."""
         Telling(self.world.joints).sweep()
         self.hand_out(self.world.collect())
 
     def look(self) -> None:
-        """It does so for a while."""
+        """Run the sweep once per second for three seconds."""
         for _ in range(3):
             self.sweep()
             self.turn(1)
 
     def happen(self) -> str:
-        """Anything; what it was."""
+        """Perform a random event and return its description."""
         chance = self.chance
         name, what = chance.choice(("carrier", "102", "103")), chance.choice(EVENTS)
         phone, able = self.phones[name], [each for each in self.phones if self.wanted(each)]
@@ -151,7 +153,10 @@ class Mixture(Moving):
         return f"{name} {what}"
 
     def settle(self) -> None:
-        """Everybody answers, and time passes. A BYE is repeated, for its worker may be dead."""
+        """Respond to all pending requests and let time pass.
+
+        Each BYE is retransmitted first, because its worker may have crashed.
+        """
         for name, bye in self.byes.items():
             self.send(self.phones[name], bye)
         for _ in range(5):
@@ -161,14 +166,14 @@ class Mixture(Moving):
             self.look()
 
     def assert_nothing_is_left(self) -> None:
-        """The worker keeps nothing of the transfer, and has met no mistake of ours."""
+        """Assert that the worker holds no transfer state and has logged no error."""
         world = self.world
         assert (world.joints.transfers, world.joints.home.hearers) == ({}, {})
         assert world.left() == (0, 0, 0)
         assert not [event for event in world.log.events if event[0] == "error"]
 
     def hearer(self, name: str) -> str:
-        """Who hears what a phone says."""
+        """Send an INFO from phone `name` and return the name of the phone that receives it."""
         said = self.phones[name].in_dialog("INFO")
         sent = self.world.deliver(said, self.phones[name].at)
         asked = [each.to for each in sent if each.message.is_request]
@@ -176,11 +181,11 @@ class Mixture(Moving):
 
 
 class Consulting(Mixture, Consulted):
-    """Who transfers has talked to the new party before."""
+    """A randomised attended transfer."""
 
 
-def test_who_hangs_up_as_he_is_joined_leaves_nobody_behind(tmp_path):
-    """His BYE is on its way to who has brought him there."""
+def test_target_hangup_during_bridging_ends_call_of_transferee(tmp_path):
+    """The target's BYE is still on its way to the transferor."""
     office = Consulting(tmp_path, policies.cancels)
     office.react("103")
     office.hang_up("103")
@@ -202,8 +207,8 @@ def test_who_hangs_up_as_he_is_joined_leaves_nobody_behind(tmp_path):
         (policies.cancels, "carrier", [("103", 200), ("carrier", 491)], None),
     ],
 )
-def test_nobody_gets_a_reinvite_while_a_bye_is_open(tmp_path, policy, leaver, before, late):
-    """An answer has crossed the CANCEL, or a re-INVITE was yet to come (RFC 3261 §15.1.1)."""
+def test_no_reinvite_is_sent_while_bye_is_pending(tmp_path, policy, leaver, before, late):
+    """A 2xx has crossed the CANCEL, or a re-INVITE was still scheduled (RFC 3261 §15.1.1)."""
     office = Mixture(tmp_path, policy)
     for name, status in before:
         phone = office.phones[name]
@@ -228,8 +233,8 @@ def test_nobody_gets_a_reinvite_while_a_bye_is_open(tmp_path, policy, leaver, be
         (EndReason.FAILED, 300, b"300 Multiple Choices"),
     ],
 )
-def test_who_transfers_hears_of_an_end_that_its_worker_has_not(tmp_path, reason, code, told):
-    """The new call ends as the worker dies."""
+def test_transferor_is_notified_of_failure_missed_by_its_worker(tmp_path, reason, code, told):
+    """The call to the transfer target ends while the worker crashes."""
     office = Mixture(tmp_path, policies.renegotiates)
     joints = office.world.joints
     plan = plan_in(joints.open(carried(office)).payload)
@@ -239,8 +244,8 @@ def test_who_transfers_hears_of_an_end_that_its_worker_has_not(tmp_path, reason,
     assert office.second.last("NOTIFY").body == b"SIP/2.0 %b\r\n" % told
 
 
-def test_who_asks_in_a_call_that_is_over_hears_so(tmp_path):
-    """He may have missed the BYE."""
+def test_request_in_ended_call_gets_481(tmp_path):
+    """The sender may have missed the BYE."""
     office = Mixture(tmp_path, policies.plays_music)
     office.react("moh")
     office.react("carrier")
@@ -250,8 +255,8 @@ def test_who_asks_in_a_call_that_is_over_hears_so(tmp_path):
         assert [each.status for each in answers if not each.is_request] == [481]
 
 
-def test_he_hears_music_while_who_has_been_consulted_is_asked(tmp_path):
-    """Who transfers has hung up. The seed gives the call an engine."""
+def test_transferee_hears_music_while_consulted_target_is_reinvited(tmp_path):
+    """The transferor has hung up. The seed gives the call a media relay."""
     office = Consulting(tmp_path, policies.renegotiates, random.Random(1))
     told = office.engines.engine.told
     before = len(told)
@@ -260,12 +265,12 @@ def test_he_hears_music_while_who_has_been_consulted_is_asked(tmp_path):
 
 
 def elsewhere(name: str) -> str:
-    """What a phone says of its media if they have moved."""
+    """Return the SDP of phone `name` with a changed media port."""
     return SAID[name].replace("000 RTP", "002 RTP")
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_whoever_is_left_talks_to_somebody(tmp_path, request, seed):
+def test_every_remaining_party_has_a_peer(tmp_path, request, seed):
     chance, policy = random.Random(seed), POLICIES[seed % len(POLICIES)]
     office = (Mixture, Consulting)[seed % 2](tmp_path, policy, chance)
     happened = [office.happen() for _ in range(chance.randrange(3, 9))]
@@ -281,7 +286,7 @@ def test_whoever_is_left_talks_to_somebody(tmp_path, request, seed):
     told = [what + " exactly" * (b"endpoint-learning" in command) for what, command in told]
     row = " | ".join([", ".join(steps), row_of(office), ", ".join(told)])
     assert row == recorded_row(request, ROWS, f"{seed:03}", row)
-    for _ in range(5):  # from here on nobody says anything
+    for _ in range(5):  # from here on no phone sends anything
         office.world.wait(50)
         Telling(office.world.joints).sweep()
     office.world.wait(100)

@@ -1,4 +1,4 @@
-"""The new party of a transfer is offered what who is moved has said last."""
+"""Tests for SDP in transfers: the transfer target is offered the transferee's latest SDP."""
 
 import pytest
 
@@ -12,7 +12,7 @@ from tests.unit.subscriptions.office import Office
 
 
 def described(port: int, codecs: str = "0 8", more: str = "", host: str = "198.51.100.7") -> str:
-    """What a side says of its media."""
+    """Build an SDP body with one audio stream."""
     lines = ["v=0", f"o=- 1 1 IN IP4 {host}", "s=-", f"c=IN IP4 {host}", "t=0 0"]
     return "\r\n".join([*lines, f"m=audio {port} RTP/AVP {codecs}", *more.split(), ""])
 
@@ -23,7 +23,7 @@ THIRD = described(6000, "0", host="192.0.2.3")
 
 
 class Moving(Office):
-    """Somebody whom a carrier has called transfers him to 103, who answers."""
+    """A blind transfer: a carrier calls 102, which transfers the call to 103."""
 
     def __init__(self, folder, said: str = CARRIER, policy=None) -> None:
         super().__init__(folder, "101", "102", "103", policy=policy)
@@ -36,35 +36,35 @@ class Moving(Office):
         self.heard = {each.name: len(each.received) for each in self.phones.values()}
 
     def connect(self, said: str) -> None:
-        """Let the carrier call 102."""
+        """Set up the call from the carrier to 102."""
         self.call(self.carrier, self.second, said, described(5000))
 
     def call(self, caller, callee, offer: str, answer: str, **options: str) -> None:
-        """Somebody calls somebody else, who answers."""
+        """Set up an answered call from `caller` to `callee`."""
         uri = callee.contact if callee is self.carrier else callee.aor
         self.send(caller, caller.request("INVITE", uri, headers=SDP, body=offer, **options))
         self.send(callee, callee.reply(200, "INVITE", headers=SDP, body=answer))
         self.send(caller, caller.ack(caller.final_response()))
 
     def refer(self) -> None:
-        """Ask for the transfer."""
+        """Send the REFER from 102."""
         self.send(
             self.second, self.second.in_dialog("REFER", headers="Refer-To: <sip:103@example.com>")
         )
 
     def answer(self, phone, text: str = "", status: int = 200) -> None:
-        """Answer the last INVITE."""
+        """Respond to the last INVITE that `phone` received."""
         self.send(phone, phone.reply(status, "INVITE", headers=SDP if text else "", body=text))
         self.turn(1)
 
     def news(self, phone) -> list[str]:
-        """What a phone has been asked since this was asked last, repetitions left out."""
+        """Return the methods `phone` received since the last check, without retransmissions."""
         heard = phone.received[self.heard[phone.name] :]
         self.heard[phone.name] = len(phone.received)
         return list({each.data: each.method for each in heard if each.is_request}.values())
 
 
-def test_the_new_party_gets_an_offer_and_an_ack(tmp_path):
+def test_target_gets_offer_in_invite_and_ack_without_sdp(tmp_path):
     office = Moving(tmp_path)
     third, carrier = office.third, office.carrier
     assert third.last("INVITE").body.decode() == CARRIER
@@ -78,8 +78,8 @@ def test_the_new_party_gets_an_offer_and_an_ack(tmp_path):
 
 
 @pytest.mark.parametrize("status", [200, 481])
-def test_who_does_not_know_a_joined_call_any_more_ends_it(tmp_path, status):
-    """Whoever else would be asked is in the other call."""
+def test_481_to_ping_ends_bridged_call(tmp_path, status):
+    """The other party to be pinged is on the other bridged leg."""
     office = Moving(tmp_path)
     office.answer(office.third, THIRD)
     office.answer(office.carrier, CARRIER)
@@ -93,7 +93,7 @@ def test_who_does_not_know_a_joined_call_any_more_ends_it(tmp_path, status):
     assert ("BYE" in office.news(office.third)) == (status == 481)
 
 
-def test_who_speaks_to_somebody_who_has_just_hung_up_hears_so(tmp_path):
+def test_request_to_party_that_just_hung_up_gets_481(tmp_path):
     office = Moving(tmp_path)
     office.answer(office.third, THIRD)
     office.answer(office.carrier, CARRIER)
@@ -102,8 +102,8 @@ def test_who_speaks_to_somebody_who_has_just_hung_up_hears_so(tmp_path):
     assert answer.status == 481
 
 
-def test_an_answer_that_is_repeated_gets_its_ack_again(tmp_path):
-    """Who is moved has yet to agree."""
+def test_retransmitted_2xx_gets_another_ack(tmp_path):
+    """The transferee has not accepted the re-INVITE yet."""
     office = Moving(tmp_path)
     office.answer(office.third, THIRD)
     for _ in range(2):
@@ -113,7 +113,7 @@ def test_an_answer_that_is_repeated_gets_its_ack_again(tmp_path):
 
 
 @pytest.mark.parametrize("by", ["103", "another phone of his"])
-def test_an_answer_that_came_while_it_rang_counts(tmp_path, by):
+def test_sdp_answer_from_183_of_same_fork_is_used(tmp_path, by):
     office = Moving(tmp_path)
     third, tag = office.third, by.replace(" ", "-")
     office.send(third, third.reply(183, "INVITE", headers=SDP, body=THIRD, tag=tag))
@@ -123,7 +123,7 @@ def test_an_answer_that_came_while_it_rang_counts(tmp_path, by):
     assert offers == ({THIRD} if by == "103" else set())
 
 
-def test_who_is_on_hold_is_offered_as_if_he_were_not(tmp_path):
+def test_hold_attributes_are_removed_from_offer_to_target(tmp_path):
     video = "m=video 4002 RTP/AVP 34\r\n"
     office = Moving(tmp_path, described(4000, more="a=recvonly") + video + "a=inactive\r\n")
     assert office.third.last("INVITE").body.decode() == CARRIER + video
@@ -140,7 +140,7 @@ def test_who_is_on_hold_is_offered_as_if_he_were_not(tmp_path):
         "",
     ],
 )
-def test_whoever_cannot_be_offered_answers(tmp_path, said):
+def test_unusable_transferee_sdp_leads_to_late_offer(tmp_path, said):
     office = Moving(tmp_path, said)
     assert office.third.last("INVITE").body == b""
     office.answer(office.third, THIRD)
@@ -148,7 +148,7 @@ def test_whoever_cannot_be_offered_answers(tmp_path, said):
     assert office.third.last("ACK").body.decode() == CARRIER
 
 
-def test_who_does_not_answer_hears_of_the_end_and_is_let_go(tmp_path):
+def test_unresponsive_transferor_gets_final_notify_and_bye(tmp_path):
     office = Moving(tmp_path)
     office.second.status = 0
     office.answer(office.third, THIRD)
@@ -157,7 +157,7 @@ def test_who_does_not_answer_hears_of_the_end_and_is_let_go(tmp_path):
     assert office.news(office.second) == ["NOTIFY", "BYE"]
 
 
-def test_who_names_another_port_is_found_there(tmp_path):
+def test_changed_port_of_transferee_is_offered_to_target(tmp_path):
     office = Moving(tmp_path)
     third, carrier, second = office.third, office.carrier, office.second
     office.answer(third, THIRD)
@@ -174,7 +174,7 @@ def test_who_names_another_port_is_found_there(tmp_path):
 
 
 def agree_anew(office) -> None:
-    """Who is moved is asked for an offer, and gets the new party's answer to it."""
+    """Run and check a renegotiation: the transferee offers and the transfer target answers."""
     third, carrier = office.third, office.carrier
     assert carrier.last("INVITE").body == b""
     office.answer(carrier, described(4004))
@@ -184,7 +184,7 @@ def agree_anew(office) -> None:
 
 
 def assert_given_back(office) -> None:
-    """Who was to be moved talks to whoever has wanted that again."""
+    """Assert that the transferee is reconnected to the transferor."""
     second, carrier = office.second, office.carrier
     assert second.last("INVITE").body == b""
     office.answer(second, described(5000))
@@ -193,7 +193,7 @@ def assert_given_back(office) -> None:
     assert second.last("ACK").body.decode() == CARRIER
 
 
-def test_a_new_party_that_refuses_the_new_port_is_let_go(tmp_path):
+def test_target_that_rejects_changed_port_gets_bye(tmp_path):
     office = Moving(tmp_path)
     office.answer(office.third, THIRD)
     office.answer(office.carrier, described(4002, "0"))
@@ -205,7 +205,7 @@ def test_a_new_party_that_refuses_the_new_port_is_let_go(tmp_path):
     assert_given_back(office)
 
 
-def test_offers_do_not_cross_for_ever(tmp_path):
+def test_transfer_fails_after_repeated_491(tmp_path):
     office = Moving(tmp_path)
     office.answer(office.third, THIRD)
     for _ in range(6):
@@ -217,7 +217,7 @@ def test_offers_do_not_cross_for_ever(tmp_path):
 
 
 @pytest.mark.parametrize("has_moved", [False, True])
-def test_the_next_worker_tells_of_the_new_port(tmp_path, has_moved):
+def test_replacement_worker_offers_changed_port(tmp_path, has_moved):
     office = Moving(tmp_path)
     third, carrier, second = office.third, office.carrier, office.second
     office.answer(third, THIRD)
@@ -234,9 +234,9 @@ def test_the_next_worker_tells_of_the_new_port(tmp_path, has_moved):
 
 
 def follow(office, asked) -> list[str]:
-    """Another worker takes the place of the one that is at it, and repeats what it has asked.
+    """Replace the worker and assert that the new one retransmits the pending INVITE to `asked`.
 
-    Here is all that it says there.
+    Return the methods of all requests that the new worker sends to that phone.
     """
     before = asked.last("INVITE")
     office.news(asked)
@@ -250,7 +250,7 @@ def follow(office, asked) -> list[str]:
 
 
 @pytest.mark.parametrize("policy", [None, ASKS])
-def test_an_offer_that_has_crossed_ours_goes_first(tmp_path, policy):
+def test_offer_of_target_goes_first_after_glare(tmp_path, policy):
     office = Moving(tmp_path, policy=policy)
     third, carrier, joints = office.third, office.carrier, office.world.joints
     joints.transfers = {b"another call": joints.transfer(b"another call"), **joints.transfers}
@@ -272,7 +272,7 @@ def test_an_offer_that_has_crossed_ours_goes_first(tmp_path, policy):
 
 
 @pytest.mark.parametrize("policy", [None, ASKS])
-def test_who_has_refused_an_offer_and_makes_none_gets_it_again(tmp_path, policy):
+def test_offer_is_retried_if_target_sends_491_but_no_offer(tmp_path, policy):
     office = Moving(tmp_path, policy=policy)
     third, carrier = office.third, office.carrier
     office.answer(third, THIRD)
@@ -300,12 +300,12 @@ def test_who_has_refused_an_offer_and_makes_none_gets_it_again(tmp_path, policy)
         (described(4000, "0").replace("AVP", "AVPF"), False),
     ],
 )
-def test_whether_it_is_as_told(said, same):
+def test_sdp_matches_what_target_was_offered(said, same):
     assert is_as_told(said.encode(), CARRIER.encode(), THIRD.encode()) == same
 
 
 @pytest.mark.parametrize(("chosen", "same"), [(0, True), (6002, False)])
-def test_a_stream_that_he_refuses_is_as_told_if_nobody_wants_it(chosen, same):
+def test_rejected_stream_matches_only_if_target_also_rejected_it(chosen, same):
     video = "m=video %d RTP/AVP 34\r\n"
     texts = (described(4000) + video % 0, CARRIER + video % 7000, THIRD + video % chosen)
     assert is_as_told(*(each.encode() for each in texts)) == same
@@ -313,7 +313,7 @@ def test_a_stream_that_he_refuses_is_as_told_if_nobody_wants_it(chosen, same):
     assert not is_as_told(*(each.encode() for each in more)), "the next one has moved"
 
 
-def test_the_next_worker_brings_the_answer_to_an_offer(tmp_path):
+def test_replacement_worker_delivers_answer_to_offer(tmp_path):
     office = Moving(tmp_path, policy=ASKS)
     office.answer(office.third, THIRD)
     office.answer(office.carrier, described(4002))
@@ -323,7 +323,7 @@ def test_the_next_worker_brings_the_answer_to_an_offer(tmp_path):
     assert office.news(office.second)[-1] == "BYE"
 
 
-def test_a_policy_may_want_a_new_offer(tmp_path):
+def test_policy_can_force_renegotiation(tmp_path):
     office = Moving(tmp_path, policy=ASKS)
     third, carrier = office.third, office.carrier
     assert third.last("INVITE").body.decode() == CARRIER
@@ -331,44 +331,44 @@ def test_a_policy_may_want_a_new_offer(tmp_path):
     assert office.news(third) == ["ACK"]
     agree_anew(office)
     office.send(carrier, carrier.reply(200, "INVITE", headers=SDP, body=described(4004)))
-    assert carrier.received[-1].method == "ACK"  # repeated, as the answer has been
+    assert carrier.received[-1].method == "ACK"  # retransmitted, like the 2xx
     assert office.news(office.second) == ["NOTIFY", "BYE"]
 
 
-def test_nobody_is_put_on_hold_who_has_said_nothing_of_his_media(tmp_path):
+def test_transferee_without_sdp_is_not_put_on_hold(tmp_path):
     office = Moving(tmp_path, "", policy=HOLDS)
     assert not [each for each in office.carrier.received if each.is_request]
 
 
 @pytest.mark.parametrize("status", [200, 488])
-def test_if_nobody_answers_a_hold_is_over(tmp_path, status):
+def test_hold_is_lifted_when_transfer_fails(tmp_path, status):
     office = Moving(tmp_path, policy=HOLDS)
     second, carrier = office.second, office.carrier
     office.answer(carrier, described(4000, more="a=inactive") if status == 200 else "", status)
     office.news(carrier)
     office.answer(office.third, status=486)
-    if status == 488:  # there was none
+    if status == 488:  # the hold was rejected
         assert (office.news(second), office.news(carrier)) == (["NOTIFY"], [])
         return
     assert_given_back(office)
 
 
-def test_on_hold_every_line_is_where_it_belongs():
-    """The attributes of a medium stand behind its address (RFC 8866 §5)."""
+def test_hold_sdp_keeps_line_order():
+    """The attributes of a media section follow its connection line (RFC 8866 §5)."""
     audio, video = b"m=audio 1 RTP/AVP 0\r\nc=IN IP4 1.1.1.1\r\n", b"m=video 0 RTP/AVP 34"
     held = on_hold(audio + b"a=sendrecv\r\na=ptime:20\r\n" + video)
     assert held == audio + b"a=inactive\r\na=ptime:20\r\n" + video + b"\r\na=inactive"
     assert on_hold((audio + b"a=sendonly\r\n") * 2) == (audio + b"a=inactive\r\n") * 2
 
 
-def test_only_another_place_is_one():
+def test_only_changed_address_or_port_counts_as_moved():
     assert not has_moved(described(1, "0").encode(), described(1, "8").encode())
     for other in (described(2), described(1, host="192.0.2.9")):
         assert has_moved(described(1).encode(), other.encode())
 
 
 @pytest.mark.parametrize("said", ["", CARRIER])
-def test_a_new_party_that_says_nothing_of_its_media_is_let_go(tmp_path, said):
+def test_target_2xx_without_sdp_gets_bye(tmp_path, said):
     office = Moving(tmp_path, said)
     office.answer(office.third)
     assert office.news(office.third) == ["ACK", "BYE"]
@@ -379,8 +379,8 @@ def test_a_new_party_that_says_nothing_of_its_media_is_let_go(tmp_path, said):
 
 @pytest.mark.parametrize("policy", [None, ASKS])
 @pytest.mark.parametrize(("status", "said"), [(200, ""), (488, ""), (488, CARRIER), (300, CARRIER)])
-def test_who_is_moved_makes_no_offer_or_gives_no_answer(tmp_path, policy, status, said):
-    """The new party has taken the call by then, and who transfers still has his."""
+def test_transfer_fails_if_transferee_gives_no_offer_or_answer(tmp_path, policy, status, said):
+    """The transfer target has already answered, and the transferor keeps the original call."""
     office = Moving(tmp_path, policy=policy)
     office.answer(office.third, THIRD)
     office.answer(office.carrier, said, status)
@@ -393,7 +393,7 @@ def test_who_is_moved_makes_no_offer_or_gives_no_answer(tmp_path, policy, status
     assert office.news(office.second)[-1] == "INFO"
 
 
-def test_an_offer_that_nobody_takes_has_the_same_answer_each_time(tmp_path):
+def test_unaccepted_offer_gets_same_sdp_answer_in_each_ack(tmp_path):
     office = Moving(tmp_path, "")
     third = office.third
     office.answer(third, THIRD)
@@ -406,14 +406,14 @@ def test_an_offer_that_nobody_takes_has_the_same_answer_each_time(tmp_path):
     assert acks == [on_hold(THIRD.encode())] * 2
 
 
-def test_a_new_party_that_waits_for_its_ack_has_made_no_way_for_its_offer(tmp_path):
+def test_update_from_target_waiting_for_ack_gets_491(tmp_path):
     office = Moving(tmp_path, "")
     office.answer(office.third, THIRD)
     office.answer(office.carrier, status=491)
     assert office.send(office.third, office.third.in_dialog("UPDATE"))[-1].status == 491
 
 
-def test_the_way_is_not_free_any_more_once_our_offer_is_repeated(tmp_path):
+def test_update_from_target_gets_491_once_reinvite_is_retried(tmp_path):
     office = Moving(tmp_path)
     office.answer(office.third, THIRD)
     office.answer(office.carrier, status=491)
@@ -422,8 +422,8 @@ def test_the_way_is_not_free_any_more_once_our_offer_is_repeated(tmp_path):
 
 
 @pytest.mark.parametrize("status", [0, 200, 300])
-def test_a_second_phone_of_the_new_party_is_let_go_at_any_step(tmp_path, status):
-    """It was made an offer, so its ACK has no description."""
+def test_second_fork_of_target_gets_bye_at_any_step(tmp_path, status):
+    """The INVITE carried an offer, so the ACK has no SDP."""
     office, Office.last = Moving(tmp_path), None
     third, office.second.status = office.third, 0
     office.send(third, third.reply(180, "INVITE"))
@@ -436,7 +436,7 @@ def test_a_second_phone_of_the_new_party_is_let_go_at_any_step(tmp_path, status)
     assert heard == [("ACK", b""), ("BYE", b"")]
 
 
-def test_a_redirection_that_no_policy_follows_ends_the_transfer(tmp_path):
+def test_redirect_not_followed_by_policy_ends_transfer(tmp_path):
     office = Moving(tmp_path, policy=ASKS)
     office.answer(office.third, status=300)
     told = office.second.last("NOTIFY")

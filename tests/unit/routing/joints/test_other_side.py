@@ -1,4 +1,4 @@
-"""Who can carry out a transfer himself: what a policy goes by before it does that for him."""
+"""Tests for `request.other_side`: whether the other party can handle a REFER itself."""
 
 from __future__ import annotations
 
@@ -36,11 +36,13 @@ ALICE, BOB, FAR = "192.0.2.1:5060", "192.0.2.2:5060", "198.51.100.7:5060"
     [
         (BOB, "INVITE, ACK, BYE", False),
         (BOB, "INVITE, ACK, BYE, REFER", True),
-        (BOB, "", True),  # it does not say
-        (FAR, "", False),  # a carrier may say so and do nothing
+        (BOB, "", True),  # no methods listed in Allow
+        (FAR, "", False),  # a carrier may advertise REFER without acting on it
     ],
 )
-def test_a_phone_takes_what_it_has_registered_for(tmp_path: Path, called, methods, takes) -> None:
+def test_phone_supports_methods_from_allow_of_its_register(
+    tmp_path: Path, called, methods, takes
+) -> None:
     (tmp_path / "routing.py").write_text(POLICY)
     kit = PolicyKit(tmp_path / "routing.py", profiles=[])
     kit.world.worker.features[CallTracker].stores_sdp = True
@@ -57,13 +59,13 @@ def test_a_phone_takes_what_it_has_registered_for(tmp_path: Path, called, method
         alice.received.append(sent.message)
     kit.receive(alice.ack(alice.final_response()), source=ALICE)
     answers = [kit.receive(alice.in_dialog("REFER"), source=ALICE)[-1].message.status]
-    if called == BOB:  # and the other way
+    if called == BOB:  # also test the opposite direction
         answers.append(kit.receive(bob.in_dialog("REFER"), source=BOB)[-1].message.status)
     assert set(answers) == {200 if takes else 405}
 
 
 def withhold(record) -> None:
-    """The caller is known by her password alone."""
+    """Make the caller anonymous, identified only by the authenticated account."""
     record.from_uri, record.hidden_account = (
         b"sip:anonymous@anonymous.invalid",
         b"alice@example.com",
@@ -80,7 +82,7 @@ def withhold(record) -> None:
         (lambda record: leave_open(record, End(record.key, b"", b"", True)), False),
     ],
 )
-def test_no_phone_is_left_a_transfer_in_a_call_where_we_have_begun_one(change, takes) -> None:
+def test_refer_is_not_left_to_phone_once_proxy_has_begun_a_transfer(change, takes) -> None:
     call = Call()
     for contact in ("sip:alice@192.0.2.8", call.alice.contact, "sip:alice@192.0.2.9"):
         call.kit.register("sip:alice@example.com", contact)

@@ -1,4 +1,4 @@
-"""Whom a REFER means, whom the new party sees, and where a side is that answers."""
+"""Tests for parsing Refer-To, the identity shown to the transfer target, and target refresh."""
 
 import pytest
 
@@ -14,7 +14,7 @@ CALL = "?replaces=y%3Bto-tag%3D1%3Bfrom-tag%3D2"
 
 
 def refer(*targets: str, to: bytes = b"<sip:bob@example.com>") -> Message:
-    """A REFER of alice, whose phone is at 192.0.2.1."""
+    """Build a REFER from alice, whose phone is at 192.0.2.1."""
     lines = ["Contact: <sip:alice@192.0.2.1:5062>", *(f"Refer-To: {each}" for each in targets)]
     made = request("REFER", headers="|".join(lines), to_tag="b")
     return parse(made.data.replace(b"<sip:bob@example.com>", to))
@@ -45,8 +45,8 @@ def refer(*targets: str, to: bytes = b"<sip:bob@example.com>") -> Message:
         ([], None),
     ],
 )
-def test_who_is_to_be_called(targets, wish):
-    """Phones put their own host behind a number, which means ours; those of others mean theirs."""
+def test_transfer_target_is_parsed_from_refer_to(targets, wish):
+    """A phone's own host in Refer-To stands for the local domain; other hosts are kept."""
     assert wish_in(refer(*targets), Domains([b"example.com"])) == wish
     uri = targets[0].strip("<>").partition("?")[0].encode() if wish else b""
     if uri.startswith(b"tel:") or b"192.0.2.1" in uri:
@@ -61,8 +61,8 @@ def test_who_is_to_be_called(targets, wish):
         (True, b'"Alice" <sip:alice@example.com>', b"<sip:anonymous@example.com>"),
     ],
 )
-def test_as_whom_the_new_party_sees_him(is_caller, to, name):
-    """As who has transferred him, and by no name that belongs to another."""
+def test_identity_of_transferee_shown_to_target(is_caller, to, name):
+    """The target sees the identity that the transferor saw, never a name of another party."""
     record = DialogRecord(b"x\0a", from_uri=b"sip:alice@example.com", to_uri=b"sip:bob@example.com")
     record.mangled_from_uri = b"sip:anonymous@example.com"
     record.callees = [Leg(b"b")]
@@ -77,14 +77,14 @@ PUBLIC, PRIVATE, OTHER = b"sip:b@93.184.216.1", b"sip:b@10.0.0.1", b"sip:b@10.0.
     [
         (Leg(b"b", contact=PRIVATE), PUBLIC, True),
         (Leg(b"b", contact=PRIVATE), OTHER, True),
-        (Leg(b"b", contact=PUBLIC), PRIVATE, False),  # a policy may have mended the first one
+        (Leg(b"b", contact=PUBLIC), PRIVATE, False),  # a policy may have fixed the first Contact
         (Leg(b"b", contact=PUBLIC, routes=b"<sip:edge.example;lr>"), PRIVATE, True),
         (Leg(b"b", contact=PUBLIC), PUBLIC, False),
         (Leg(b"b", contact=PUBLIC), b"", False),
         (Leg(b"b", contact=PUBLIC), b"nonsense", False),
     ],
 )
-def test_a_side_is_followed_to_where_it_can_be_reached(side, said, is_followed):
+def test_remote_target_is_updated_only_to_reachable_contact(side, said, is_followed):
     record, before = DialogRecord(b"x\0a", callees=[side]), side.contact
     record.caller.contact = PRIVATE
     assert not retarget(record, End(record.key, b"", b"unknown", True), OTHER)

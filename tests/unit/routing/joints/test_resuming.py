@@ -1,4 +1,4 @@
-"""Calls that a command has the server make: at whose expense, and how long they ring."""
+"""Tests for calls that the server places on a command: billing, ringing time and recovery."""
 
 import pytest
 
@@ -29,13 +29,13 @@ ABROAD = b"sip:0900@198.51.100.9"
 
 
 @pytest.mark.parametrize("payer", [b"alice@example.com", b"bob@example.com"])
-def test_who_pays_for_a_call_goes_on_paying(payer):
-    """Alice has called somebody outside, and is connected with another one there."""
+def test_billed_account_carries_over_to_new_call(payer):
+    """Alice has called an external number and is bridged to another external number."""
     call = Call()
     (before,) = call.records()
     joints = call.kit.world.joints
     dialog = joints.open(before.key)
-    if payer != b"alice@example.com":  # whose phone has sent the call there
+    if payer != b"alice@example.com":  # this user's phone had forwarded the call
         assert dialog.change(lambda record: setattr(record, "forwarded_by", payer) is None)
     callee = End(dialog.key, dialog.did, before.callees[0].tag, False)
     plan = plan_of(callee, ABROAD, b"chance", b"b2b_bridge")
@@ -53,7 +53,7 @@ def test_who_pays_for_a_call_goes_on_paying(payer):
     assert call.kit.world.count("sipherd:transfers") == 1
 
 
-def test_headers_are_replaced_in_whatever_order_they_stand():
+def test_headers_are_replaced_in_any_order():
     lines = [b"CSeq: 1 INFO", b"Call-ID: c", b"To: <sip:t>;tag=t", b"From: <sip:f>;tag=f"]
     head, via = b"SIP/2.0 200 OK", b"Via: SIP/2.0/UDP h;branch=z9hG4bKx\r\n\r\n"
     values = {FROM: b"<sip:from>;tag=1", CSEQ: b"1000 INFO", TO: b"<sip:to>;tag=22", CALL_ID: b"id"}
@@ -63,8 +63,8 @@ def test_headers_are_replaced_in_whatever_order_they_stand():
 
 
 @pytest.mark.parametrize("is_caller", [True, False])
-def test_the_new_call_comes_from_where_who_leaves_is(tmp_path, is_caller):
-    """And is paid by a user with an @ in his name, if he has paid before."""
+def test_new_call_has_source_and_listener_of_leaving_party(tmp_path, is_caller):
+    """A billed account whose user name contains an @ also carries over."""
     seen = []
 
     async def policy(call) -> None:
@@ -89,7 +89,7 @@ def test_the_new_call_comes_from_where_who_leaves_is(tmp_path, is_caller):
     assert (payer.name, payer.domain) == (b"a@b", b"example.com")
 
 
-def test_who_stays_pays_if_who_leaves_is_none_of_ours(tmp_path):
+def test_staying_party_is_billed_if_leaving_party_is_not_local(tmp_path):
     flow = Flow(tmp_path)
     flow.run(["world dialogs=99", "phone far 198.51.100.7:5060", "registered bob 192.0.2.2:5060"])
     flow.run(['invite far bob call_id=x from="<sip:49@far.example>;tag=far"', "reply bob 200"])
@@ -101,8 +101,8 @@ def test_who_stays_pays_if_who_leaves_is_none_of_ours(tmp_path):
     assert flow.world.joints.open(plan.new).record().forwarded_by == b"bob@example.com"
 
 
-def test_nobody_pays_whose_name_was_only_claimed():
-    """A caller who needs no password calls himself alice; her own phone is elsewhere."""
+def test_unauthenticated_from_identity_is_not_billed():
+    """A caller that needs no password claims to be alice, whose own phone is elsewhere."""
     call = Call()
     (before,) = call.records()
     joints = call.kit.world.joints
@@ -119,7 +119,7 @@ def test_nobody_pays_whose_name_was_only_claimed():
 
 @pytest.mark.parametrize("is_caller", [True, False])
 @pytest.mark.parametrize("other", [b"sip:49@carrier.example", b"sip:example.com"])
-def test_without_passwords_the_user_of_ours_in_a_call_pays(is_caller, other):
+def test_local_user_is_billed_when_authentication_is_off(is_caller, other):
     names = (b"sip:b%6fb@192.0.2.100", other)[:: 1 if is_caller else -1]
     record = DialogRecord(b"c\0a", from_uri=names[0], to_uri=names[1], callees=[Leg(b"b")])
     ours = End(record.key, b"", b"b", is_caller)
@@ -127,8 +127,8 @@ def test_without_passwords_the_user_of_ours_in_a_call_pays(is_caller, other):
     assert found.aor == b"bob@example.com"
 
 
-def test_nobody_is_moved_to_a_side_that_another_call_has_taken():
-    """Two transfers at once: the second one finds the call of the new party joined."""
+def test_leg_claimed_by_one_transfer_is_denied_to_another():
+    """Of two concurrent transfers, the second finds the transfer target's call already bridged."""
     call = Call()
     (before,) = call.records()
     joints = call.kit.world.joints
@@ -141,7 +141,7 @@ def test_nobody_is_moved_to_a_side_that_another_call_has_taken():
     assert not want_offer(joints, b"a call", plan)
 
 
-def test_nobody_is_moved_into_a_call_that_has_ended():
+def test_transferee_is_not_moved_into_ended_call():
     call = Call()
     (before,) = call.records()
     call.kit.world.joints.end(before.key, EndReason.MI_TERMINATION)
@@ -159,8 +159,8 @@ def test_nobody_is_moved_into_a_call_that_has_ended():
         (lambda record, leg: setattr(record.caller, "contact", b"sip:else@192.0.2.9"), False),
     ],
 )
-def test_a_consulted_call_goes_on_and_has_who_transfers_in_it(change, is_it):
-    """Else its name goes to the new party, whose phone may know it."""
+def test_consultation_call_must_be_live_and_include_transferor(change, is_it):
+    """Otherwise the Replaces is passed to the transfer target, whose phone may know the dialog."""
     call = Call()
     (before,) = call.records()
     joints, (leg,) = call.kit.world.joints, before.callees
@@ -173,7 +173,7 @@ def test_a_consulted_call_goes_on_and_has_who_transfers_in_it(change, is_it):
 
 
 class Telling(Sweep):
-    """The timekeeper, which tells a worker what is due."""
+    """A timekeeper sweep that notifies the worker of each dialog that is due."""
 
     def __init__(self, joints) -> None:
         super().__init__(joints.tracker)
@@ -183,7 +183,7 @@ class Telling(Sweep):
         self.joints.own.look(dialog.key)
 
 
-def test_who_is_called_first_may_let_it_ring():
+def test_first_party_may_ring_for_a_minute():
     kit = Call().kit
     joints = kit.world.joints
     both = [Party(b"sip:%b@example.com" % name, b"") for name in (b"carol", b"bob")]
@@ -198,17 +198,17 @@ def test_who_is_called_first_may_let_it_ring():
     record = joints.open(dialog.key).record()
     assert (record.state, record.forwarded_by) == (DialogState.EARLY, b"carol@example.com")
     assert record.variables == {b"ticket": b"17"}
-    for _ in range(2):  # whose worker says each second that it is at it
+    for _ in range(2):  # its worker reports progress every second
         assert not kit.advance(1)
         assert joints.open(dialog.key).record().due > kit.world.worker.wall + 1
-    kit.world.start_worker()  # the next one goes on with it
+    kit.world.start_worker()  # the replacement worker resumes the call
     assert not kit.advance(3)
     Telling(kit.world.joints).sweep()
     assert str(kit.world.collect()[0]) == str(invite)
 
 
 @pytest.mark.parametrize("first", [ABROAD, b"sip:example.com"])
-def test_of_two_parties_the_one_that_is_ours_pays(first):
+def test_local_party_of_the_two_is_billed(first):
     kit = Call().kit
     joints = kit.world.joints
     both = Party(first, b""), Party(b"sip:c%61rol@192.0.2.100", b"")
@@ -222,8 +222,8 @@ def test_of_two_parties_the_one_that_is_ours_pays(first):
 @pytest.mark.parametrize(
     ("status", "heard"), [(300, ["ACK"]), (486, ["ACK"]), (200, ["ACK", "BYE"])]
 )
-def test_nobody_else_is_called_if_the_first_party_does_not_take_it(status, heard):
-    """Or says nothing of its media, so that nobody could talk to it."""
+def test_second_party_is_not_called_if_first_does_not_answer(status, heard):
+    """A 2xx without SDP also counts as a failure, because no media could be set up."""
     kit = Call().kit
     kit.register("sip:bob@example.com", "sip:bob@192.0.2.2:5060")
     joints, servers = kit.world.joints, kit.world.left()[0]
@@ -243,8 +243,8 @@ def test_nobody_else_is_called_if_the_first_party_does_not_take_it(status, heard
     assert status == 200 or kit.world.left()[0] == servers, "our own INVITE has had its ACK"
 
 
-def test_the_worker_of_a_call_is_told_to_go_on_with_it():
-    """It may be another one than has noted what is wanted."""
+def test_worker_that_owns_call_is_notified_to_continue():
+    """The owner may differ from the worker that stored the plan."""
     kit = Call().kit
     joints, worker = kit.world.joints, kit.world.worker
     both = [Party(b"sip:%b@example.com" % name, b"") for name in (b"carol", b"bob")]
@@ -259,13 +259,13 @@ def test_the_worker_of_a_call_is_told_to_go_on_with_it():
     worker.hand_over = None
     joints.told(data[1:])
     assert [each.line for each in kit.world.collect()] == ["INVITE sip:carol@192.0.2.3:5060"]
-    joints.told(data[1:].replace(dialog.key, b"gone\0tag\0"))  # it has ended meanwhile
+    joints.told(data[1:].replace(dialog.key, b"gone\0tag\0"))  # the call has ended in the meantime
     assert kit.world.collect() == []
 
 
 @pytest.mark.parametrize("rings_s", [0, 2])
-def test_workers_that_die_of_calling_the_first_party_give_it_up(rings_s):
-    """One that has let it ring for a while has died of something else."""
+def test_call_is_abandoned_after_repeated_worker_crashes(rings_s):
+    """A crash after the phone has rung for a while is not attributed to the call."""
     kit = Call().kit
     both = [Party(b"sip:%b@example.com" % name, b"") for name in (b"carol", b"bob")]
     key, called = begin_call(kit.world.joints.tracker, *both, {}, (b"one", b"two")).key, []
@@ -277,8 +277,8 @@ def test_workers_that_die_of_calling_the_first_party_give_it_up(rings_s):
     assert called == [True] * 3 + [rings_s > 0] * 2
 
 
-def test_the_next_worker_makes_the_call_as_it_was_asked_for(tmp_path):
-    """By the same listener, for the same user; and he is not told that it has ceased to ring."""
+def test_replacement_worker_repeats_call_with_same_parameters(tmp_path):
+    """It uses the same listener and user, and does not report that ringing has stopped."""
     seen = []
 
     async def policy(request) -> None:
@@ -305,13 +305,13 @@ def test_the_next_worker_makes_the_call_as_it_was_asked_for(tmp_path):
     assert ack in flow.run([f"reply alice 200 {said}"])
 
 
-def test_who_has_paid_for_either_of_two_joined_calls_pays():
+def test_account_billed_for_either_bridged_leg_is_used():
     first, second = DialogRecord(b"c\0a"), DialogRecord(b"c\0b", forwarded_by=b"bob@example.com")
     talkers = [(each, End(each.key, b"", b"x", True)) for each in (first, second)]
     assert resume.payer(PolicyKit().world.worker, talkers).aor == b"bob@example.com"
 
 
-def test_a_side_moves_by_its_first_2xx_to_a_ping():
+def test_first_2xx_to_ping_updates_remote_target():
     """RFC 3261 §12.2.1.2."""
     call = Call()
     (before,) = call.records()
@@ -324,7 +324,7 @@ def test_a_side_moves_by_its_first_2xx_to_a_ping():
     assert places == [leg.contact] + [b"sip:b@198.51.100.7"] * 2
 
 
-def test_a_media_server_may_be_a_user_and_is_called_by_the_listener_of_the_refer(tmp_path):
+def test_media_server_may_be_a_user_and_uses_listener_of_refer(tmp_path):
     async def policy(request) -> None:
         is_refer = request.method == "REFER"
         await record_all(

@@ -1,4 +1,4 @@
-"""Session timers (RFC 4028) while the new party of a transfer rings for minutes, and after it."""
+"""Tests for session timers (RFC 4028) while a transfer target rings, and after the transfer."""
 
 from dataclasses import replace
 
@@ -20,7 +20,11 @@ TIMER = "Supported: timer|Session-Expires: 90;refresher=uas"
 
 
 class Timed(Mixture):
-    """The carrier knows no UPDATE, and leaves the refreshes to us; 102 sees to his own."""
+    """A transfer with session timers.
+
+    The carrier does not support UPDATE and leaves refreshing to the proxy; 102 refreshes its own
+    session.
+    """
 
     def __init__(self, folder, policy, has_engine: bool = False) -> None:
         async def standing(request) -> None:
@@ -40,13 +44,13 @@ class Timed(Mixture):
         self.send(carrier, carrier.ack(carrier.final_response()))
 
     def accept(self, name: str, said: str) -> None:
-        """Answer an INVITE, and leave the refreshes to us."""
+        """Answer the last INVITE of phone `name`, making the proxy the refresher."""
         phone, lines = self.phones[name], f"{SDP}|Session-Expires: 90;refresher=uac"
         self.answered.add((phone.last("INVITE").branch, "INVITE"))
         self.send(phone, phone.reply(200, "INVITE", headers=lines, body=said))
 
     def asked_after(self, seconds: float) -> list[str]:
-        """What the carrier gets once so much time has passed."""
+        """Advance `seconds` and return the methods that the carrier receives."""
         self.news(self.carrier)
         self.hand_out(self.world.wait(seconds))
         self.sweep()
@@ -63,8 +67,8 @@ class Timed(Mixture):
         (policies.plays_music_to_an_offer, ["carrier", "moh", "102"]),
     ],
 )
-def test_who_knows_no_update_is_told_what_he_has_heard_last(tmp_path, policy, answers, has_engine):
-    """And of the new party only when he has answered that (RFC 3261 §14.1)."""
+def test_refresh_without_update_support_repeats_last_sdp(tmp_path, policy, answers, has_engine):
+    """The transfer target's SDP is offered only after the refresh completes (RFC 3261 §14.1)."""
     office = Timed(tmp_path, policy, has_engine)
     carrier = office.carrier
     for name in answers:
@@ -81,8 +85,8 @@ def test_who_knows_no_update_is_told_what_he_has_heard_last(tmp_path, policy, an
 
 
 @pytest.mark.parametrize(("status", "seconds"), [(200, 45), (488, 45), (491, 5), (481, 0)])
-def test_the_next_refresh_comes_in_its_time(tmp_path, status, seconds):
-    """The session of who has left ends nothing, and a worker may die."""
+def test_next_refresh_is_scheduled_by_response_status(tmp_path, status, seconds):
+    """The departed transferor's session timer does not end the call, even after a worker crash."""
     office = Timed(tmp_path, policies.renegotiates)
     carrier = office.carrier
     office.hang_up("102")
@@ -102,7 +106,7 @@ def test_the_next_refresh_comes_in_its_time(tmp_path, status, seconds):
     assert carrier.last("INVITE").cseq == first + 1
 
 
-def test_no_refresh_crosses_an_offer_of_the_transfer(tmp_path):
+def test_no_refresh_while_transfer_offer_is_pending(tmp_path):
     office = Timed(tmp_path, policies.plays_music)
     office.react("moh", 180)
     assert office.asked_after(40) == []
@@ -112,7 +116,7 @@ def test_no_refresh_crosses_an_offer_of_the_transfer(tmp_path):
     assert office.carrier.last("INVITE").data == offer.data
 
 
-def test_a_refresh_has_his_last_answer_at_its_second_unless_somebody_has_hung_up(tmp_path):
+def test_refresh_uses_latest_sdp_when_due_unless_hung_up(tmp_path):
     office = Timed(tmp_path, policies.cancels)
     dialog = office.world.joints.open(carried(office))
     record, plan = dialog.record(), plan_in(dialog.payload)
@@ -124,7 +128,7 @@ def test_a_refresh_has_his_last_answer_at_its_second_unless_somebody_has_hung_up
     assert to_renew(record, plan, due) == b"", "he takes an UPDATE"
 
 
-def test_a_media_server_and_the_new_party_wait_for_the_answer_to_a_refresh(tmp_path):
+def test_media_server_and_target_wait_for_pending_refresh(tmp_path):
     office = Timed(tmp_path, policies.plays_music)
     office.react("moh", 180)
     assert office.asked_after(45) == ["INVITE"]
@@ -134,7 +138,7 @@ def test_a_media_server_and_the_new_party_wait_for_the_answer_to_a_refresh(tmp_p
         office.react("carrier")
 
 
-def test_the_next_worker_repeats_the_invite_whatever_was_said_since(tmp_path):
+def test_replacement_worker_repeats_invite_with_original_sdp(tmp_path):
     office = Timed(tmp_path, policies.cancels)
     carrier, called = office.carrier, office.third.last("INVITE")
     lines = f"{SDP}|{TIMER}"
@@ -146,7 +150,7 @@ def test_the_next_worker_repeats_the_invite_whatever_was_said_since(tmp_path):
 
 
 def refreshes(office: Timed, *names: str) -> None:
-    """At half time each gets a re-INVITE with what he has heard last."""
+    """Assert that at half the session interval each phone gets a re-INVITE with its last SDP."""
     phones = [office.phones[name] for name in names]
     heard = [[each.body for each in phone.received if each.body][-1] for phone in phones]
     assert office.asked_after(45) == ["INVITE"]
@@ -156,7 +160,7 @@ def refreshes(office: Timed, *names: str) -> None:
 
 
 def joined(folder, renegotiate: bool = False, has_engine: bool = False) -> Timed:
-    """The carrier talks to 103, who knows no UPDATE either."""
+    """Bridge the carrier to 103, which does not support UPDATE either."""
 
     async def policy(request) -> None:
         if request.method == "REFER":
@@ -175,9 +179,7 @@ def joined(folder, renegotiate: bool = False, has_engine: bool = False) -> Timed
 
 @pytest.mark.parametrize("has_engine", [False, True])
 @pytest.mark.parametrize("renegotiate", [False, True])
-def test_who_is_joined_and_knows_no_update_is_told_what_he_has_heard_last(
-    tmp_path, renegotiate, has_engine
-):
+def test_refresh_of_bridged_leg_without_update_repeats_last_sdp(tmp_path, renegotiate, has_engine):
     office = joined(tmp_path, renegotiate, has_engine)
     refreshes(office, "carrier", "103")
     offer = office.carrier.in_dialog("INVITE", headers=f"{SDP}|{TIMER}", body=elsewhere("carrier"))
@@ -187,7 +189,7 @@ def test_who_is_joined_and_knows_no_update_is_told_what_he_has_heard_last(
     refreshes(office, "carrier", "103")
 
 
-def test_no_refresh_undoes_the_next_transfer(tmp_path):
+def test_refresh_does_not_undo_next_transfer(tmp_path):
     office = joined(tmp_path)
     assert office.asked_after(42) == []
     office.send(
@@ -199,7 +201,7 @@ def test_no_refresh_undoes_the_next_transfer(tmp_path):
     assert office.carrier.last("INVITE").data == offer.data
 
 
-def test_who_is_parked_and_knows_no_update_is_told_what_he_has_heard_last(tmp_path):
+def test_refresh_of_parked_call_without_update_repeats_last_sdp(tmp_path):
     async def policy(request) -> None:
         if not request.in_dialog:
             request.stand_between()
@@ -218,7 +220,7 @@ def test_who_is_parked_and_knows_no_update_is_told_what_he_has_heard_last(tmp_pa
     assert (refresh.method, refresh.body) == ("INVITE", answer.body)
 
 
-def test_a_refresh_of_who_is_on_hold_that_has_crossed_something_holds_nothing_up(tmp_path):
+def test_491_to_refresh_of_held_party_does_not_delay_transfer(tmp_path):
     office = Timed(tmp_path, policies.holds)
     office.react("carrier")
     assert office.asked_after(45) == ["INVITE"]

@@ -1,4 +1,4 @@
-"""A call by way of a media engine, one message after the other."""
+"""A helper that drives a call through a media relay, message by message."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ TYPE = "Content-Type: application/sdp"
 
 
 class Call:
-    """Alice calls Bob, and Carol if she is there."""
+    """A call from Alice to Bob, optionally forked to further phones."""
 
     def __init__(self, stage: Stage, offer: str = sdp(4000)) -> None:
         self.stage = stage
@@ -22,20 +22,20 @@ class Call:
         self.offer = offer
 
     def also_rings(self, name: str, host: int | str) -> Telephone:
-        """Another phone of Bob's."""
+        """Register another phone for Bob's address of record and return it."""
         phone = self.stage.phone(name, host)
         phone.aor = self.bob.aor
         self.stage.send(phone, phone.register(call_id=name))
         return phone
 
     def begin(self) -> None:
-        """As far as the INVITE."""
+        """Send the initial INVITE."""
         self.ask(self.alice, "INVITE", self.offer, uri=self.bob.aor, outside=True)
 
     def ask(
         self, who: Telephone, method: str, body: str = "", uri: str = "", outside: bool = False
     ) -> int:
-        """A request; the port that its receiver is told, 0 for none."""
+        """Send a request; return the media port in the forwarded SDP, or 0 if there is none."""
         headers = TYPE if body else ""
         if outside:
             data = who.request(method, uri, headers=headers, body=body)
@@ -44,7 +44,7 @@ class Call:
         return self.port(self.stage.send(who, data), method)
 
     def reply(self, who: Telephone, status: int, method: str, body: str = "", **more: str) -> int:
-        """A response; the port that its receiver is told."""
+        """Send a response; return the media port in the forwarded SDP, or 0 if there is none."""
         more.setdefault("headers", TYPE if body else "")
         return self.port(self.stage.send(who, who.reply(status, method, body=body, **more)), method)
 
@@ -56,14 +56,14 @@ class Call:
         self.stage.send(self.alice, self.alice.ack(self.alice.final_response()))
 
     def set_up(self) -> None:
-        """Up to the ACK; the engine has been told what it had to."""
+        """Set up the call through the ACK, and assert that the media relay saw offer and answer."""
         self.begin()
         self.reply(self.bob, 200, "INVITE", sdp(5000))
         self.ack()
         assert self.engine.said() == ["offer alice2 4000", "answer alice2 bob 5000"]
 
     def transfer(self, by: Telephone, *takers: tuple[Telephone, int]) -> None:
-        """One side refers the other to Carol; then these answer, each at its port."""
+        """Send a REFER to Carol from `by`; then each of `takers` answers with its media port."""
         self.stage.send(by, by.in_dialog("REFER", headers="Refer-To: <sip:carol@example.com>"))
         self.stage.wait(0)
         for who, port in takers:
@@ -71,7 +71,7 @@ class Call:
             self.stage.wait(0)
 
     def sweep(self, seconds: float = 5.0) -> None:
-        """Let time pass, and the timekeeper tell the worker what is due."""
+        """Advance time and run the timekeeper's sweep, letting the worker handle what is due."""
         self.stage.wait(seconds)
         tracker = self.stage.world.worker.dialogs
         sweep = TellingSweep(tracker)
@@ -80,7 +80,7 @@ class Call:
             OwnRequests(self.stage.world.worker, tracker).look(key)
 
     def ended(self) -> dict:
-        """The record of the call, which its caller ends."""
+        """Hang up from the caller and return the CDR."""
         self.ask(self.alice, "BYE")
         self.reply(self.bob, 200, "BYE")
         self.sweep()

@@ -1,4 +1,4 @@
-"""A media engine that moves no media: it answers as rtpengine does, and remembers what it heard."""
+"""A fake media relay that responds like rtpengine and records the commands it receives."""
 
 from __future__ import annotations
 
@@ -34,19 +34,19 @@ def port_in(message: Message) -> int:
 
 
 class FakeEngine:
-    """`told` has a line for each command; a description for PORT goes on with PORT + 10000."""
+    """A fake rtpengine that adds 10000 to SDP ports and logs one line per command in `told`."""
 
     def __init__(self, name: str, world: World) -> None:
         self.name = name
         self.world = world
         self.told: list[str] = []
         self.commands: list[dict] = []
-        self.end: dict = {}  # what it says of a call that ends
+        self.end: dict = {}  # extra fields in the result of a delete command
         self.calls: set[bytes] = set()
         self.silent = False
         self.failure = b""
         self.plays = True
-        self.says: Any = None  # instead of all else
+        self.says: Any = None  # if set, the result of every command
         self.waits = False
         self.waiting: list[bytes] = []
 
@@ -59,7 +59,7 @@ class FakeEngine:
             self.answer()
 
     def answer(self) -> None:
-        """Answer all that waits."""
+        """Respond to all queued commands."""
         waiting, self.waiting = self.waiting, []
         for datagram in waiting:
             cookie, _, body = datagram.partition(b" ")
@@ -89,13 +89,13 @@ class FakeEngine:
         return {"result": "ok", "sdp": moved.replace(b"10.0.0.1", b"192.0.2.200"), **files}
 
     def said(self) -> list[str]:
-        """What it was told since the last look."""
+        """Return and clear the log of received commands."""
         told, self.told = self.told, []
         return told
 
 
 class Engines:
-    """The engines of a world, whichever worker it has."""
+    """The fake media relays of a test node, which outlive worker restarts."""
 
     def __init__(self, world: World, number: int = 1, music: str = "") -> None:
         self.world, self.music = world, music
@@ -104,12 +104,12 @@ class Engines:
         self.start_worker()
 
     def restart(self) -> None:
-        """The worker dies, and another takes its place."""
+        """Simulate a worker crash and start a replacement."""
         self.world.start_worker()
         self.start_worker()
 
     def start_worker(self) -> None:
-        """Let a worker speak to the engines: the first, or the next after its death."""
+        """Connect the current worker to the fake media relays."""
         by_name = {each.name: each for each in self.engines}
         worker = self.world.worker
         engines = MediaEngines(worker, self.table, lambda name, data: by_name[name].send(data), "t")
@@ -124,7 +124,7 @@ class Engines:
 
 
 class Stage(Engines):
-    """A proxy that anchors every call, its engines, and phones with descriptions."""
+    """A proxy that anchors the media of every call, with its media relays and phones."""
 
     def __init__(
         self, folder: Path, policy: object = None, engines: int = 1, **options: Any
@@ -143,7 +143,7 @@ class Stage(Engines):
         return self.take(self.world.deliver(data, phone.at))
 
     def take(self, sent: list[Sent]) -> list[Sent]:
-        """Bring what was sent to the phones."""
+        """Deliver the sent messages to the phones and return them."""
         for one in sent:
             for phone in self.phones.values():
                 if phone.at == one.to:
@@ -155,7 +155,7 @@ class Stage(Engines):
 
 
 def anchoring(*words: Any, **wishes: Any) -> Callable[..., Any]:
-    """A policy that anchors every call, with these wishes."""
+    """Return a policy that calls `anchor_media` with these arguments for every call."""
 
     async def policy(request) -> None:
         if request.method == "REGISTER":
@@ -174,14 +174,14 @@ async def anchored(request) -> None:
 
 
 async def transferring(request) -> None:
-    """The same, and whoever is in a call may bring the other side to somebody else."""
+    """Anchor the media of every call, and handle REFER as a transfer."""
     call = await request.transfer() if request.method == "REFER" else request
     if call is not None:
         await anchored(call)
 
 
 async def stands_between(request) -> None:
-    """The same, and neither side sees the other."""
+    """Anchor the media of every call, in B2BUA mode."""
     if request.method == "INVITE" and not request.in_dialog:
         request.stand_between()
     await anchored(request)

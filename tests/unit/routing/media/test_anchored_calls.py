@@ -1,4 +1,4 @@
-"""Descriptions of anchored calls pass the engine, whoever sends them and whatever comes of them."""
+"""Tests that every SDP of an anchored call passes through the media relay."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ RELIABLE = f"{TYPE}|Require: 100rel|RSeq: 1"
 
 @pytest.fixture(params=(anchored, stands_between))
 def stage(request, tmp_path):
-    """The engine knows both sides by their own names, whatever they know of each other."""
+    """Run each test with and without B2BUA mode; the media relay always sees the original tags."""
     return Stage(tmp_path, request.param)
 
 
@@ -33,7 +33,7 @@ def call(stage):
     return Call(stage)
 
 
-def test_a_call_from_its_offer_to_its_end(call):
+def test_relay_gets_offer_answer_and_delete(call):
     assert call.ask(call.alice, "INVITE", sdp(4000), uri=call.bob.aor, outside=True) == 14000
     assert call.reply(call.bob, 200, "INVITE", sdp(5000)) == 15000
     call.ack()
@@ -49,7 +49,7 @@ def test_a_call_from_its_offer_to_its_end(call):
     assert call.stage.world.dialog_table.count == 0
 
 
-def test_the_second_call_under_one_name_is_ended_by_the_tag_of_its_caller(tmp_path):
+def test_second_call_with_same_key_is_deleted_by_its_callers_tag(tmp_path):
     call = Call(stage := Stage(tmp_path))
     call.set_up()
     alice, carol = call.alice, stage.phone("carol", 3)
@@ -60,7 +60,7 @@ def test_the_second_call_under_one_name_is_ended_by_the_tag_of_its_caller(tmp_pa
     assert len(call.engine.calls) == 1, "the first one goes on"
 
 
-def test_a_repeated_answer_is_the_same_text_whoever_sends_it_on(call):
+def test_retransmitted_2xx_has_same_sdp_from_any_worker(call):
     call.begin()
     answer = call.bob.reply(200, "INVITE", headers=TYPE, body=sdp(5000))
     first = call.stage.send(call.bob, answer)[-1].data
@@ -71,7 +71,7 @@ def test_a_repeated_answer_is_the_same_text_whoever_sends_it_on(call):
 
 
 @pytest.mark.parametrize("status", [300, 488])
-def test_a_worker_that_has_not_seen_the_invite_finishes_the_call(call, status):
+def test_replacement_worker_completes_call_without_seeing_invite(call, status):
     call.begin()
     call.stage.restart()
     assert call.reply(call.bob, 200, "INVITE", sdp(5000)) == 15000
@@ -89,7 +89,7 @@ def test_a_worker_that_has_not_seen_the_invite_finishes_the_call(call, status):
 
 
 @pytest.mark.parametrize("method", ["INVITE", "UPDATE"])
-def test_either_side_may_change_the_session(call, method):
+def test_either_party_may_modify_the_session(call, method):
     call.set_up()
     assert call.ask(call.alice, method, sdp(4002)) == 14002
     assert call.reply(call.bob, 200, method, sdp(5000)) == 15000
@@ -102,10 +102,10 @@ def test_either_side_may_change_the_session(call, method):
 
 
 @pytest.mark.parametrize("status", [300, 491])
-def test_a_refused_offer_is_undone(call, status):
+def test_rejected_offer_is_rolled_back(call, status):
     call.set_up()
     call.ask(call.alice, "INVITE", sdp(4002))
-    call.reply(call.bob, status, "INVITE", sdp(5004))  # what he could do instead is no answer
+    call.reply(call.bob, status, "INVITE", sdp(5004))  # SDP in a failure response is not an answer
     undone = ["offer alice2 bob 4000", "answer alice2 bob 5000"]
     assert call.engine.said() == ["offer alice2 bob 4002", *undone]
     call.ask(call.bob, "INVITE", sdp(5002))
@@ -119,8 +119,8 @@ def test_a_refused_offer_is_undone(call, status):
 
 
 @pytest.mark.parametrize("order", [1, -1])
-def test_offers_that_cross_are_both_undone(tmp_path, order):
-    """RFC 3261 §14.2: both are refused, and seconds pass until somebody tries again."""
+def test_glare_rolls_back_both_offers(tmp_path, order):
+    """Both offers are rejected, and seconds pass before either party retries (RFC 3261 §14.2)."""
     call = Call(Stage(tmp_path))
     call.set_up()
     call.ask(call.alice, "INVITE", sdp(4002))
@@ -132,8 +132,8 @@ def test_offers_that_cross_are_both_undone(tmp_path, order):
 
 
 @pytest.mark.parametrize("is_restarted", [False, True])
-def test_what_a_phone_says_that_it_could_do_is_no_answer(call, is_restarted):
-    """RFC 3261 §11.2: the 200 to an OPTIONS has a description, too."""
+def test_sdp_in_options_response_is_not_an_answer(call, is_restarted):
+    """The 200 to an OPTIONS may also carry SDP (RFC 3261 §11.2)."""
     call.set_up()
     call.ask(call.alice, "OPTIONS")
     if is_restarted:
@@ -142,7 +142,7 @@ def test_what_a_phone_says_that_it_could_do_is_no_answer(call, is_restarted):
     assert call.engine.said() == []
 
 
-def test_who_asks_for_an_offer_answers_it_in_the_ack(call):
+def test_late_offer_is_answered_in_ack(call):
     call.offer = ""
     call.begin()
     assert call.reply(call.bob, 200, "INVITE", sdp(5000)) == 15000
@@ -159,14 +159,14 @@ def test_who_asks_for_an_offer_answers_it_in_the_ack(call):
     assert call.engine.said() == ["offer bob alice2 5002"]
 
 
-def test_who_has_offered_before_may_ask_for_an_offer(call):
+def test_previous_offerer_may_send_offerless_reinvite(call):
     call.set_up()
     call.ask(call.alice, "INVITE")
     assert call.reply(call.bob, 200, "INVITE", sdp(5002)) == 15002
     assert call.engine.said() == ["offer bob alice2 5002"]
 
 
-def test_a_reliable_answer_needs_no_other(call):
+def test_answer_in_reliable_183_need_not_be_repeated_in_200(call):
     call.begin()
     assert call.reply(call.bob, 183, "INVITE", sdp(5000), headers=RELIABLE) == 15000
     call.alice.enter_dialog(call.alice.received[-1], caller=True)
@@ -179,7 +179,7 @@ def test_a_reliable_answer_needs_no_other(call):
     ]
 
 
-def test_a_callee_that_has_made_the_last_offer_answers_nothing_by_its_200(tmp_path):
+def test_200_is_not_an_answer_after_early_offer_from_callee(tmp_path):
     call = Call(Stage(tmp_path))
     call.begin()
     call.reply(call.bob, 183, "INVITE", sdp(5000), headers=RELIABLE)
@@ -192,7 +192,7 @@ def test_a_callee_that_has_made_the_last_offer_answers_nothing_by_its_200(tmp_pa
 
 
 @pytest.mark.parametrize("is_restarted", [False, True])
-def test_an_answer_that_no_engine_takes_goes_on_as_it_came(call, is_restarted):
+def test_answer_rejected_by_relay_is_forwarded_unchanged(call, is_restarted):
     call.begin()
     if is_restarted:
         call.stage.restart()
@@ -200,7 +200,7 @@ def test_an_answer_that_no_engine_takes_goes_on_as_it_came(call, is_restarted):
     assert call.reply(call.bob, 200, "INVITE", sdp(5000)) == 5000
 
 
-def test_an_answer_that_has_lost_its_way_back_ends_its_branch(tmp_path):
+def test_2xx_without_upstream_via_yields_502(tmp_path):
     call = Call(Stage(tmp_path))
     call.begin()
     lines = call.bob.reply(200, "INVITE", headers=TYPE, body=sdp(5000)).split(b"\r\n")
@@ -208,8 +208,10 @@ def test_an_answer_that_has_lost_its_way_back_ends_its_branch(tmp_path):
     assert call.alice.received[-1].status == 502
 
 
-def test_who_asks_for_an_offer_may_answer_it_while_it_rings(call):
-    """RFC 3262 §5: in the PRACK, and what another one says again is the same answer."""
+def test_late_offer_in_reliable_183_is_answered_in_prack(call):
+    """The answer is in the PRACK (RFC 3262 §5); a further PRACK with that SDP is the same
+    answer.
+    """
     call.offer = ""
     call.begin()
     assert call.reply(call.bob, 183, "INVITE", sdp(5000), headers=RELIABLE) == 15000
@@ -220,7 +222,7 @@ def test_who_asks_for_an_offer_may_answer_it_while_it_rings(call):
     assert call.engine.said() == ["offer bob alice2 5000", "answer bob alice2 4000"]
 
 
-def test_who_answers_the_call_is_heard_and_not_who_rang_last(call):
+def test_relay_uses_fork_that_answered_not_last_early_media(call):
     carol = call.also_rings("carol", 3)
     call.begin()
     assert call.reply(call.bob, 183, "INVITE", sdp(5000)) == 15000
@@ -231,7 +233,7 @@ def test_who_answers_the_call_is_heard_and_not_who_rang_last(call):
     assert call.engine.said() == ["answer alice2 bob 5000"]
 
 
-def test_a_call_that_never_came_about_leaves_nothing(call):
+def test_cancelled_call_is_deleted_from_relay(call):
     call.begin()
     call.reply(call.bob, 180, "INVITE")
     call.stage.send(call.alice, call.alice.cancel())
@@ -240,7 +242,7 @@ def test_a_call_that_never_came_about_leaves_nothing(call):
     assert call.engine.said() == ["offer alice2 4000", "delete alice2"]
 
 
-def test_a_call_of_whose_media_nobody_has_said_anything_leaves_nothing(call):
+def test_failed_call_without_sdp_leaves_no_state(call):
     call.offer = ""
     call.begin()
     call.reply(call.bob, 486, "INVITE")
@@ -250,7 +252,7 @@ def test_a_call_of_whose_media_nobody_has_said_anything_leaves_nothing(call):
     assert call.stage.world.dialog_table.count == 0
 
 
-def test_a_caller_who_hangs_up_while_the_engine_thinks_calls_nobody(call):
+def test_cancel_while_waiting_for_relay_forwards_no_invite(call):
     call.engine.waits = True
     call.begin()
     call.stage.send(call.alice, call.alice.cancel())
@@ -260,7 +262,7 @@ def test_a_caller_who_hangs_up_while_the_engine_thinks_calls_nobody(call):
     assert not [one for one in call.bob.received if one.method == "INVITE"]
 
 
-def test_an_invite_that_waits_for_its_engine_outlives_the_worker(call):
+def test_invite_waiting_for_relay_survives_worker_crash(call):
     call.stage.world.trying_after = 0.2
     call.stage.restart()
     call.engine.waits = True
@@ -273,7 +275,7 @@ def test_an_invite_that_waits_for_its_engine_outlives_the_worker(call):
     assert call.port(sent, "INVITE") == 14000
 
 
-def test_an_invite_gets_its_100_when_the_engine_has_answered(call):
+def test_100_trying_is_sent_after_relay_responds(call):
     call.stage.world.trying_after = 0.2
     call.stage.restart()
     call.engine.waits = True
@@ -286,7 +288,7 @@ def test_an_invite_gets_its_100_when_the_engine_has_answered(call):
     assert call.alice.received[-1].status == 100
 
 
-def test_responses_keep_their_order_while_the_engine_thinks(call):
+def test_responses_keep_their_order_while_waiting_for_relay(call):
     call.begin()
     call.engine.waits = True
     call.reply(call.bob, 183, "INVITE", sdp(5000))
@@ -298,7 +300,7 @@ def test_responses_keep_their_order_while_the_engine_thinks(call):
 
 
 @pytest.mark.parametrize("failure", ["silence", "error"])
-def test_a_new_call_goes_to_the_next_engine(tmp_path, failure):
+def test_new_call_fails_over_to_next_relay(tmp_path, failure):
     stage = Stage(tmp_path, engines=2)
     call = Call(stage)
     call.begin()
@@ -306,7 +308,7 @@ def test_a_new_call_goes_to_the_next_engine(tmp_path, failure):
     call.reply(call.bob, 486, "INVITE")
     first.said()
     first.silent, first.failure = failure == "silence", b"Ran out of ports"
-    for _ in range(8):  # until one is meant for the first
+    for _ in range(8):  # until a call is assigned to the first relay
         call.begin()
         stage.wait(1)
         call.reply(call.bob, 486, "INVITE")
@@ -324,14 +326,14 @@ def test_a_new_call_goes_to_the_next_engine(tmp_path, failure):
 @pytest.mark.parametrize(
     "answer", [{"sdp": 7}, {"sdp": ["a"]}, {"sdp": sdp(1), "recordings": {"a": 1}}, [], 5, "ok"]
 )
-def test_an_engine_that_makes_no_sense_refuses(call, answer):
+def test_malformed_relay_result_yields_500(call, answer):
     call.engine.says = answer
     call.begin()
     assert call.alice.received[-1].status == 500
     assert call.stage.world.count("sipherd:media_errors") == 1
 
 
-def test_the_log_says_which_engine_refuses_or_is_silent_and_why(call):
+def test_relay_errors_and_timeouts_are_logged(call):
     call.engine.failure = b"Ran out of ports"
     call.begin()
     call.engine.silent = True
@@ -346,14 +348,14 @@ def test_the_log_says_which_engine_refuses_or_is_silent_and_why(call):
 @pytest.mark.parametrize(
     "end", [{"tags": 5}, {"tags": {"alice2": {"medias": [7]}}}, {"tags": {"a": []}, "SSRC": "x"}]
 )
-def test_figures_that_make_no_sense_cost_no_call_record(call, end):
+def test_malformed_relay_statistics_do_not_lose_cdr(call, end):
     call.set_up()
     call.engine.end = end
     assert "media" not in call.ended()
     assert not call.engine.calls
 
 
-def test_the_only_engine_may_be_slow(call):
+def test_only_relay_is_retried_when_slow(call):
     call.engine.silent = True
     call.begin()
     call.stage.wait(1)
@@ -364,7 +366,7 @@ def test_the_only_engine_may_be_slow(call):
     assert "delete" not in call.engine.told[-1]
 
 
-def test_without_any_engine_a_call_is_refused_and_a_session_stays(call):
+def test_without_relay_new_call_is_rejected_and_existing_one_survives(call):
     call.set_up()
     call.engine.silent = True
     call.ask(call.bob, "INVITE", sdp(5002))
@@ -379,7 +381,7 @@ def test_without_any_engine_a_call_is_refused_and_a_session_stays(call):
     assert call.stage.world.count("sipherd:refusals_media") == 1
 
 
-def test_questions_are_bounded(call):
+def test_pending_relay_commands_are_limited(call):
     call.engine.silent = True
     engines = call.stage.world.worker.features[Anchoring].engines
     answers: list[object] = []
@@ -393,7 +395,7 @@ def test_questions_are_bounded(call):
 
 
 @pytest.mark.parametrize(("packets", "silent"), [(120, ["callee"]), (0, ["callee", "caller"])])
-def test_the_call_record_says_who_was_not_heard(call, packets, silent):
+def test_cdr_reports_parties_that_sent_no_rtp(call, packets, silent):
     call.set_up()
     call.engine.end = {"tags": {"alice2": party(packets), "bob": party(0)}}
     assert call.ended()["media"] == {
@@ -404,10 +406,11 @@ def test_the_call_record_says_who_was_not_heard(call, packets, silent):
     assert call.stage.world.count("sipherd:media_one_way") == 1
 
 
-def test_the_call_record_has_what_receivers_have_reported(call):
+def test_cdr_includes_rtcp_loss_and_jitter(call):
     call.set_up()
     reported = {"average MOS": {"packet loss": 3, "jitter": 12, "MOS": 41}}
-    parties = {"alice2": party(100, 20), "carol": party(9), "bob": party(0)}  # who rang as well
+    # bob's phone only rang
+    parties = {"alice2": party(100, 20), "carol": party(9), "bob": party(0)}
     call.engine.end = {"tags": parties, "SSRC": {"7": reported}}
     heard = {"lost_percent": 3, "jitter_ms": 12}
     assert call.ended()["media"] == {
@@ -416,7 +419,7 @@ def test_the_call_record_has_what_receivers_have_reported(call):
     }
 
 
-def test_a_call_that_nobody_answered_was_not_one_way(call):
+def test_unanswered_call_is_not_counted_as_one_way_audio(call):
     call.begin()
     call.engine.end = {"tags": {"alice2": party(120), "bob": party(0)}}
     call.reply(call.bob, 486, "INVITE")
@@ -432,14 +435,14 @@ def party(*streams: int) -> dict:
     return {"medias": [{"streams": [*rtp, rtcp]}]}
 
 
-def test_a_call_stays_with_its_set_of_engines(tmp_path):
+def test_call_uses_relay_set_chosen_by_policy(tmp_path):
     stage = Stage(tmp_path, anchoring(engines=2))
     engines = stage.world.worker.features[Anchoring].engines
     engines.use({0: [], 2: list(engines.members.values())})
     Call(stage).set_up()
 
 
-def test_a_recorded_call_names_its_files(tmp_path):
+def test_cdr_of_recorded_call_lists_its_files(tmp_path):
     call = Call(Stage(tmp_path, anchoring(record=True)))
     call.set_up()
     assert call.engine.commands[0][b"record-call"] == b"yes"
@@ -451,7 +454,7 @@ def test_a_recorded_call_names_its_files(tmp_path):
     assert call.ended()["media"]["recording"] == "/rec/1.pcap /rec/\ufffd.pcap"
 
 
-def test_networks_and_encryption_take_an_offer_for_each_phone(tmp_path):
+def test_networks_and_encryption_need_one_offer_per_branch(tmp_path):
     call = Call(Stage(tmp_path, anchoring("rtp", "srtp", ("inside", "outside"))))
     carol = call.also_rings("carol", 3)
     call.begin()
@@ -460,7 +463,7 @@ def test_networks_and_encryption_take_an_offer_for_each_phone(tmp_path):
     assert {each[b"transport-protocol"] for each in offers} == {b"RTP/SAVP"}
     branches = {phone.last("INVITE").branch for phone in (call.bob, carol)}
     assert {each[b"via-branch"] for each in offers} == branches
-    call.stage.restart()  # whoever comes after it knows which offer is answered
+    call.stage.restart()  # the replacement worker must know which offer is answered
     for phone, status in ((call.bob, 183), (carol, 200)):
         call.reply(phone, status, "INVITE", sdp(6000))
         assert call.engine.commands[-1][b"via-branch"] == phone.last("INVITE").branch
@@ -477,7 +480,7 @@ def test_networks_and_encryption_take_an_offer_for_each_phone(tmp_path):
         *(("", "", None, False, 0, each) for each in ("PCMA", ("PCMA PCMU",), ("",))),
     ],
 )
-def test_a_policy_that_wants_what_there_is_not(tmp_path, words):
+def test_invalid_anchor_media_arguments_raise(tmp_path, words):
     async def policy(request) -> None:
         with pytest.raises(ValueError, match=r"side speaks|two names|codecs are"):
             anchor(request, *words)

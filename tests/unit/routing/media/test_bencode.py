@@ -1,4 +1,4 @@
-"""Bencode comes back as it was, and what is none is refused."""
+"""Tests for bencode round trips and the rejection of malformed input."""
 
 from __future__ import annotations
 
@@ -15,11 +15,11 @@ VALUES = st.recursive(
 
 
 @given(VALUES)
-def test_a_value_comes_back(value):
+def test_value_round_trip(value):
     assert decoded(encoded(value)) == value
 
 
-def test_a_text_is_as_long_as_its_bytes():
+def test_string_length_counts_utf8_bytes():
     assert encoded({"file": "/für.wav"}) == "d4:file9:/für.wave".encode()
 
 
@@ -38,10 +38,10 @@ def is_readable(data: bytes) -> bool:
         b"l" * 9999,
     ],
 )
-def test_what_is_none(data):
+def test_malformed_input_is_rejected(data):
     assert not is_readable(data)
 
 
 @given(st.binary(max_size=40))
-def test_anything_comes_to_an_end(data):
+def test_decoding_arbitrary_bytes_terminates(data):
     assert is_readable(data) in (True, False)

@@ -1,4 +1,4 @@
-"""A session that changes within a call: where its engine dies, restarts, or would forget keys."""
+"""Tests for session changes when the media relay fails, restarts or would lose SRTP keys."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ FAX = sdp(5002).replace("m=audio 5002 RTP/AVP 0", "m=image 5002 udptl t38")
 
 @pytest.fixture
 def pair(tmp_path) -> tuple[Call, FakeEngine, FakeEngine]:
-    """A call that is up, its engine, and another."""
+    """Return an established call, its media relay and a spare relay."""
     stage = Stage(tmp_path, engines=2)
     call = Call(stage)
     call.begin()
@@ -28,7 +28,7 @@ def pair(tmp_path) -> tuple[Call, FakeEngine, FakeEngine]:
     return call, first, second
 
 
-def test_a_change_goes_to_another_engine_when_that_of_the_call_is_silent(pair):
+def test_reinvite_fails_over_when_relay_times_out(pair):
     call, first, second = pair
     first.silent = True
     call.ask(call.bob, "INVITE", sdp(5002))
@@ -51,7 +51,7 @@ def test_a_change_goes_to_another_engine_when_that_of_the_call_is_silent(pair):
     assert not second.calls
 
 
-def test_a_call_that_has_moved_has_one_name_at_its_engine_until_it_moves_again(pair):
+def test_moved_call_keeps_its_id_at_relay_until_it_moves_again(pair):
     call, first, second = pair
     first.failure = b"Ran out of ports"
     call.ask(call.alice, "INVITE", sdp(4002))
@@ -79,7 +79,7 @@ def test_a_call_that_has_moved_has_one_name_at_its_engine_until_it_moves_again(p
     assert (len(first.calls), second.calls) == (1, set())
 
 
-def test_an_engine_that_was_left_is_told_so_though_the_call_is_gone_by_then(pair):
+def test_previous_relay_gets_delete_even_after_dialog_is_gone(pair):
     call, first, _ = pair
     worker = call.stage.world.worker
     dialog = worker.dialogs.open(call.bob.last("INVITE").call_id + b"\0alice2")
@@ -95,7 +95,7 @@ def test_an_engine_that_was_left_is_told_so_though_the_call_is_gone_by_then(pair
     assert not first.calls
 
 
-def test_a_change_that_is_refused_leaves_the_call_with_its_engine(pair):
+def test_rejected_reinvite_keeps_call_on_its_relay(pair):
     call, first, second = pair
     first.silent = True
     call.ask(call.alice, "INVITE", sdp(4002))
@@ -110,14 +110,14 @@ def test_a_change_that_is_refused_leaves_the_call_with_its_engine(pair):
     assert first.said() == ["offer alice2 bob 4004"]
 
 
-def test_a_change_that_no_engine_takes_costs_no_call(pair):
+def test_call_survives_reinvite_that_no_relay_accepts(pair):
     call, first, second = pair
     first.silent = second.waits = True
     call.ask(call.alice, "INVITE", sdp(4002))
     call.stage.wait(4)
     assert call.alice.received[-1].status == 500
     first.silent = second.waits = False
-    second.answer()  # to nobody, and it has the call now
+    second.answer()  # too late, but the relay now has a session for the call
     for _ in range(2):
         call.stage.world.worker.features[Anchoring].engines.tick()
     assert call.ask(call.alice, "INVITE", sdp(4004)) == 14004
@@ -130,7 +130,7 @@ def test_a_change_that_no_engine_takes_costs_no_call(pair):
     assert not first.calls
 
 
-def test_an_engine_that_misses_an_answer_keeps_the_call(pair):
+def test_relay_that_misses_an_answer_keeps_the_call(pair):
     call, first, _ = pair
     call.ask(call.alice, "INVITE", sdp(4002))
     first.silent = True
@@ -143,7 +143,7 @@ def test_an_engine_that_misses_an_answer_keeps_the_call(pair):
     assert len(first.calls) == 1
 
 
-def test_who_was_heard_at_two_engines_is_not_silent(pair):
+def test_packet_counts_of_two_relays_are_summed(pair):
     call, first, second = pair
     streams = [{"flags": ["RTP"], "stats": {"packets": 9}}]
     heard = {"tags": {"alice2": {"medias": [{"streams": streams}]}}}
@@ -162,7 +162,7 @@ def test_who_was_heard_at_two_engines_is_not_silent(pair):
     assert first.said()[-1] == "delete alice2", "or it would not say who was heard"
 
 
-def test_an_engine_that_was_restarted_learns_all_it_needs(tmp_path):
+def test_reoffer_carries_all_options_for_restarted_relay(tmp_path):
     call = Call(Stage(tmp_path, anchoring(networks=("inside", "outside"), record=True)))
     call.set_up()
     call.ask(call.bob, "INVITE", sdp(5002))
@@ -173,7 +173,7 @@ def test_an_engine_that_was_restarted_learns_all_it_needs(tmp_path):
     assert b"via-branch" not in offer, "it is for one phone anyway"
 
 
-def test_the_callee_is_offered_the_codecs_that_a_policy_names(tmp_path):
+def test_callee_is_offered_codecs_named_by_policy(tmp_path):
     policy = anchoring(codecs=("PCMU", "PCMA"))
     opus = sdp(4000, "a=rtpmap:111 opus/48000/2\r\n").replace("AVP 0", "AVP 111")
     call = Call(Stage(tmp_path, policy), opus)
@@ -193,7 +193,7 @@ def test_the_callee_is_offered_the_codecs_that_a_policy_names(tmp_path):
     assert late.reply(late.bob, 200, "INVITE", sdp(5000)) == 15000
 
 
-def test_a_refused_fax_leaves_a_phone_its_keys(tmp_path):
+def test_rejected_t38_offer_preserves_srtp_keys(tmp_path):
     call = Call(Stage(tmp_path), SAFE)
     call.set_up()
     (voice,) = call.engine.calls
@@ -208,7 +208,7 @@ def test_a_refused_fax_leaves_a_phone_its_keys(tmp_path):
     assert voice not in call.engine.calls
 
 
-def test_a_fax_that_is_taken_does_not_end_with_one_that_was_refused_just_before(tmp_path):
+def test_accepted_t38_survives_cleanup_of_previous_rejected_one(tmp_path):
     call = Call(Stage(tmp_path), SAFE)
     call.set_up()
     for status, answer in ((488, ""), (200, FAX)):
@@ -218,7 +218,7 @@ def test_a_fax_that_is_taken_does_not_end_with_one_that_was_refused_just_before(
     assert len(call.engine.calls) == 1
 
 
-def test_phones_of_one_user_get_addresses_of_their_own_family(tmp_path):
+def test_each_fork_is_offered_its_own_address_family(tmp_path):
     call = Call(Stage(tmp_path, listeners=("192.0.2.100:5060", "[2001:db8::100]:5060")))
     mobile = call.also_rings("mobile", "[2001:db8::7]:5060")
     call.begin()
@@ -232,7 +232,7 @@ def test_phones_of_one_user_get_addresses_of_their_own_family(tmp_path):
     assert b"via-branch" not in call.engine.commands[-1], "he answers the offer for all"
 
 
-def test_browsers_and_telephones_each_get_what_they_understand(tmp_path):
+def test_webrtc_and_plain_phones_each_get_a_suitable_offer(tmp_path):
     call = Call(Stage(tmp_path, streams=("ws:192.0.2.100:8080",)))
     browsers = [
         call.also_rings(name, f"192.0.2.{n}:4000;transport=ws;flow={n}")
@@ -252,7 +252,7 @@ def test_browsers_and_telephones_each_get_what_they_understand(tmp_path):
     assert call.engine.commands[-1][b"ICE"] == b"force"
 
 
-def test_an_offer_for_one_telephone_is_made_anew_if_it_is_tried_again(tmp_path):
+def test_per_branch_offer_is_regenerated_on_retry(tmp_path):
     async def policy(request) -> None:
         if request.method == "REGISTER":
             request.save()
@@ -269,7 +269,7 @@ def test_an_offer_for_one_telephone_is_made_anew_if_it_is_tried_again(tmp_path):
     assert len(asked) == 2
 
 
-def test_each_address_of_a_name_gets_an_offer_of_its_own(tmp_path):
+def test_each_resolved_address_gets_its_own_offer(tmp_path):
     names = {b"bob.example": (address("192.0.2.2:5060"), address("[2001:db8::7]:5060"))}
     listeners = ("192.0.2.100:5060", "[2001:db8::100]:5060")
     call = Call(Stage(tmp_path, anchoring(callee="srtp"), names=names, listeners=listeners))
@@ -281,7 +281,7 @@ def test_each_address_of_a_name_gets_an_offer_of_its_own(tmp_path):
     assert families == {call.bob.last("INVITE").branch: b"IP4", other.last("INVITE").branch: b"IP6"}
 
 
-def test_an_engine_gets_the_body_that_a_policy_has_made(tmp_path):
+def test_relay_gets_body_modified_by_policy(tmp_path):
     async def policy(request) -> None:
         if request.method == "REGISTER":
             request.save()
@@ -297,7 +297,7 @@ def test_an_engine_gets_the_body_that_a_policy_has_made(tmp_path):
     assert call.engine.said() == ["offer alice2 4002", "offer alice2 4004"]
 
 
-def test_a_change_goes_at_once_to_another_engine_if_the_first_is_known_to_be_silent(pair):
+def test_reinvite_skips_relay_known_to_be_down(pair):
     call, first, second = pair
     first.silent = True
     call.ask(call.alice, "INVITE", sdp(4002))
@@ -308,7 +308,7 @@ def test_a_change_goes_at_once_to_another_engine_if_the_first_is_known_to_be_sil
     assert (first.said(), second.said()) == ([], ["offer alice2 bob 4004"])
 
 
-def test_a_call_ends_while_an_offer_is_tried_elsewhere(pair):
+def test_bye_during_relay_failover_deletes_both_sessions(pair):
     call, first, second = pair
     first.failure = b"Ran out of ports"
     call.ask(call.bob, "INVITE", sdp(5002))
@@ -320,8 +320,8 @@ def test_a_call_ends_while_an_offer_is_tried_elsewhere(pair):
     assert (first.calls, second.calls) == (set(), set())
 
 
-def test_an_offer_that_no_engine_has_taken_undoes_nothing(tmp_path):
-    """What was agreed on last holds, and not what held before that."""
+def test_offer_rejected_by_all_relays_causes_no_rollback(tmp_path):
+    """The latest negotiated session stays in effect, not the one before it."""
     call = Call(Stage(tmp_path))
     call.set_up()
     call.ask(call.alice, "INVITE", sdp(4002))
@@ -342,13 +342,11 @@ def test_an_offer_that_no_engine_has_taken_undoes_nothing(tmp_path):
         ("bob", 300, "INVITE", []),
         ("bob", 200, "PRACK", []),
         ("bob", 200, "INVITE", ["answer alice2 bob 5000"]),
-        ("dave", 200, "INVITE", []),  # of whose media nothing is known
+        ("dave", 200, "INVITE", []),  # this phone has sent no SDP
     ],
 )
-def test_who_answers_the_call_is_heard_without_saying_it_again(
-    tmp_path, phone, status, method, told
-):
-    """Two phones have sent sound while they rang, and a third one has not."""
+def test_200_without_sdp_selects_early_media_of_its_fork(tmp_path, phone, status, method, told):
+    """Two forks have sent early media, and a third has not."""
     call = Call(Stage(tmp_path))
     phones = {"bob": call.bob}
     phones |= {name: call.also_rings(name, n) for n, name in ((3, "carol"), (4, "dave"))}
@@ -364,8 +362,8 @@ def test_who_answers_the_call_is_heard_without_saying_it_again(
     assert call.engine.said() == [], "he has said so before"
 
 
-def test_a_prack_without_a_description_asks_for_nothing(tmp_path):
-    """So the same answer in the 200 is none to another offer."""
+def test_prack_without_sdp_does_not_request_an_offer(tmp_path):
+    """An identical SDP in the 200 is therefore not treated as the answer to a new offer."""
     call = Call(Stage(tmp_path))
     call.begin()
     ringing = "Content-Type: application/sdp|Require: 100rel|RSeq: 1"
@@ -377,8 +375,8 @@ def test_a_prack_without_a_description_asks_for_nothing(tmp_path):
     assert call.engine.said() == ["offer alice2 4000", "answer alice2 bob 5000"]
 
 
-def test_an_engine_is_told_no_more_than_is_wanted(tmp_path):
-    """A wish for no codecs would be one for silence."""
+def test_relay_commands_contain_no_unneeded_options(tmp_path):
+    """An empty codec list would result in no audio."""
     call = Call(Stage(tmp_path))
     call.set_up()
     offer, answer = (
@@ -391,7 +389,7 @@ def test_an_engine_is_told_no_more_than_is_wanted(tmp_path):
     assert answer == both | {b"command": b"answer", b"to-tag": b"bob"}
 
 
-def test_a_refusal_undoes_no_offer_of_the_other_side(pair):
+def test_rejection_does_not_roll_back_offer_of_other_party(pair):
     call, first, _ = pair
     call.ask(call.alice, "UPDATE", sdp(4002))
     call.ask(call.bob, "UPDATE")
@@ -400,7 +398,7 @@ def test_a_refusal_undoes_no_offer_of_the_other_side(pair):
     assert first.said() == ["offer alice2 bob 4002", "answer alice2 bob 5002"]
 
 
-def test_an_engine_that_was_silent_for_a_refused_change_is_not_told_to_let_go(pair):
+def test_timed_out_relay_gets_no_delete_before_offer_is_answered(pair):
     call, first, _ = pair
     engines = call.stage.world.worker.features[Anchoring].engines
     first.silent = True

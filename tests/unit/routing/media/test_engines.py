@@ -1,4 +1,4 @@
-"""Engines that are silent, or that nobody knows any more, and what they are told all the same."""
+"""Tests for media relay selection and health, including unresponsive and removed relays."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from tests.unit.routing.media.fake_engine import Stage, anchoring, port_in, sdp
 
 @pytest.fixture
 def call(tmp_path) -> Call:
-    """One that is up."""
+    """Return an established call."""
     made = Call(Stage(tmp_path))
     made.set_up()
     return made
@@ -30,8 +30,8 @@ def hang_up(call: Call) -> None:
     call.reply(call.bob, 200, "BYE")
 
 
-def test_what_is_known_of_an_engine_is_not_noted_again(call):
-    """Or it would never be the turn of a call to find out whether it is back."""
+def test_marking_relay_down_again_keeps_its_retry_time(call):
+    """Otherwise no trial call would ever test whether the relay is back up."""
     engines, table = call.stage.world.worker.features[Anchoring].engines, call.stage.table
     member = engines.members[call.engine.name]
     engines.note(member.name, True)
@@ -42,7 +42,7 @@ def test_what_is_known_of_an_engine_is_not_noted_again(call):
     assert table.time(member.row, RETRY_AT) == retry
 
 
-def test_an_engine_is_asked_three_times_and_is_silent_after_700_ms(call):
+def test_relay_is_marked_down_after_three_attempts_in_700_ms(call):
     engines, call.engine.silent = call.stage.world.worker.features[Anchoring].engines, True
     call.ask(call.alice, "UPDATE", sdp(4002)), call.stage.wait(0.65)
     assert (call.engine.said(), engines.is_down(call.engine.name)) == (["?"] * 3, False)
@@ -51,7 +51,7 @@ def test_an_engine_is_asked_three_times_and_is_silent_after_700_ms(call):
     assert call.stage.table.reason(engines.members[call.engine.name].row) == b"silent"
 
 
-def test_an_engine_that_is_back_hears_of_so_many_calls_at_once(call):
+def test_deferred_deletes_are_sent_in_limited_batches(call):
     engines = call.stage.world.worker.features[Anchoring].engines
     engines.owed.extend((call.engine.name, b"%d" % n) for n in range(PAID_AT_ONCE + 1))
     engines.tick()
@@ -59,14 +59,14 @@ def test_an_engine_that_is_back_hears_of_so_many_calls_at_once(call):
     assert engines.owed.maxlen == MEDIA_QUESTIONS, "an engine may never come back"
 
 
-def test_an_engine_that_was_taken_out_finishes_its_calls(call):
+def test_removed_relay_still_gets_delete_for_its_calls(call):
     call.stage.world.worker.features[Anchoring].engines.use({0: []})
     hang_up(call)
     call.sweep()
     assert call.engine.said() == ["delete alice2"]
 
 
-def test_an_engine_that_is_set_aside_gets_no_new_calls(tmp_path):
+def test_disabled_relay_gets_no_new_calls(tmp_path):
     stage = Stage(tmp_path, engines=2)
     engines, (aside, other) = stage.world.worker.features[Anchoring].engines, stage.engines
     members = list(engines.members.values())
@@ -79,7 +79,7 @@ def test_an_engine_that_is_set_aside_gets_no_new_calls(tmp_path):
     assert aside.name in engines.members, "calls that it has go on"
 
 
-def test_engines_share_calls_by_their_weights(tmp_path):
+def test_relays_share_calls_by_weight(tmp_path):
     stage = Stage(tmp_path, engines=2)
     engines = stage.world.worker.features[Anchoring].engines
     weights = zip(engines.members.items(), (1, 9), strict=True)
@@ -88,7 +88,7 @@ def test_engines_share_calls_by_their_weights(tmp_path):
     assert 5 < chosen.count(stage.engine.name) < 40
 
 
-def test_a_call_does_not_wait_where_all_engines_are_set_aside(call):
+def test_call_fails_immediately_if_all_relays_are_disabled(call):
     engines = call.stage.world.worker.features[Anchoring].engines
     engines.use({0: [*engines.members.values()]}, {(0, call.engine.name)})
     call.begin()
@@ -99,14 +99,14 @@ def test_a_call_does_not_wait_where_all_engines_are_set_aside(call):
     assert engines.choice(b"call", 0).next(0) is None, "a reload has taken that set away"
 
 
-def test_a_call_ends_as_any_where_there_are_no_engines_any_more(call):
+def test_call_ends_normally_after_media_relays_are_unconfigured(call):
     install_media(call.stage.world.worker, None)
     hang_up(call)
     call.sweep()
     assert call.engine.said() == []
 
 
-def test_what_is_heard_of_a_call_is_not_for_the_next_one_of_that_name(call):
+def test_relay_result_is_not_applied_to_next_call_with_same_key(call):
     media, tracker = (
         call.stage.world.worker.features.get(Anchoring),
         call.stage.world.worker.dialogs,
@@ -120,7 +120,7 @@ def test_what_is_heard_of_a_call_is_not_for_the_next_one_of_that_name(call):
     assert media.open(before) is None
 
 
-def test_an_engine_that_thinks_is_told_of_an_end_once(call):
+def test_slow_relay_gets_only_one_delete(call):
     hang_up(call)
     call.engine.waits = True
     for _ in range(2):
@@ -133,7 +133,7 @@ def test_an_engine_that_thinks_is_told_of_an_end_once(call):
     assert len(call.engine.waiting) == 1
 
 
-def test_a_silent_engine_hears_of_an_end_when_it_is_back(call):
+def test_unreachable_relay_gets_delete_when_it_is_back_up(call):
     engines = call.stage.world.worker.features[Anchoring].engines
     call.engine.silent = True
     hang_up(call)
@@ -149,7 +149,7 @@ def test_a_silent_engine_hears_of_an_end_when_it_is_back(call):
     assert call.engine.said() == ["ping", "delete alice2"]
 
 
-def test_an_engine_that_thinks_too_long_is_told_to_forget_the_call(tmp_path):
+def test_relay_that_responds_too_late_gets_delete(tmp_path):
     stage = Stage(tmp_path, engines=2)
     for each in stage.engines:
         each.waits = True
@@ -166,8 +166,8 @@ def test_an_engine_that_thinks_too_long_is_told_to_forget_the_call(tmp_path):
 
 
 @pytest.mark.parametrize("number", [0, 1])
-def test_phones_with_offers_of_their_own_get_them_by_one_engine(tmp_path, number):
-    """Both have been offered to the first, whichever that is, and it has no room."""
+def test_per_branch_offers_all_use_the_same_relay(tmp_path, number):
+    """Both offers go to the first relay chosen, which has run out of ports."""
     call = Call(stage := Stage(tmp_path, anchoring(networks=("inside", "outside")), engines=2))
     carol = call.also_rings("carol", 3)
     full, other = stage.engines[number], stage.engines[1 - number]
@@ -191,7 +191,7 @@ def test_phones_with_offers_of_their_own_get_them_by_one_engine(tmp_path, number
         ("INVITE", True, 0, False),
     ],
 )
-def test_which_requests_have_media(tmp_path, method, within, engines, found):
+def test_which_requests_can_anchor_media(tmp_path, method, within, engines, found):
     said = []
 
     async def policy(request) -> None:
@@ -213,7 +213,7 @@ def test_which_requests_have_media(tmp_path, method, within, engines, found):
     assert said == [found]
 
 
-def test_media_are_wanted_before_anybody_is_called(tmp_path):
+def test_anchor_media_after_first_relay_call_raises(tmp_path):
     async def policy(request) -> None:
         if request.method == "REGISTER":
             request.save()
@@ -233,13 +233,13 @@ def test_media_are_wanted_before_anybody_is_called(tmp_path):
     [
         ({}, 1),
         ({"caller": "rtp", "callee": "rtp"}, 1),
-        ({"callee": "srtp"}, 2),  # with keys of its own
+        ({"callee": "srtp"}, 2),  # each branch gets its own SRTP keys
         ({"caller": "webrtc"}, 2),
         ({"codecs": ("PCMA",)}, 2),
         ({"networks": ("inside", "outside")}, 2),
     ],
 )
-def test_phones_of_one_user_share_an_offer_if_it_is_a_plain_one(tmp_path, wishes, offers):
+def test_forks_share_one_offer_if_it_is_plain_rtp(tmp_path, wishes, offers):
     call = Call(Stage(tmp_path, anchoring(**wishes)))
     call.also_rings("carol", 3)
     call.begin()
@@ -255,7 +255,7 @@ def test_phones_of_one_user_share_an_offer_if_it_is_a_plain_one(tmp_path, wishes
         ({"sdp": 1}, False),
     ],
 )
-def test_what_can_be_an_answer(said, is_sound):
+def test_relay_result_is_validated(said, is_sound):
     assert (read_answer(encoded(said)) != FAILED) == is_sound
     assert read_answer(encoded(said)[:-1]) == FAILED
 
@@ -270,7 +270,7 @@ def test_what_can_be_an_answer(said, is_sound):
         ({b"packets": 9}, {b"packet loss": [], b"jitter": b"nan"}, {"packets": 9}),
     ],
 )
-def test_figures_that_cannot_be_read_are_left_out(stats, average, found):
+def test_malformed_quality_metrics_are_omitted(stats, average, found):
     streams = [{b"flags": [b"RTP"], b"SSRC": 4711, b"stats": stats}]
     said = {b"tags": {b"alice": {b"medias": [{b"streams": streams}]}}}
     said[b"SSRC"] = {b"4711": {b"average MOS": average}}
@@ -278,17 +278,17 @@ def test_figures_that_cannot_be_read_are_left_out(stats, average, found):
 
 
 @pytest.mark.parametrize("callees", [(b"bob", b"carol"), (b"carol", b"bob")])
-def test_of_several_callees_that_with_the_most_packets_was_the_one(callees):
+def test_fork_with_most_packets_is_reported_as_callee(callees):
     packets = {b"alice": 9, b"bob": 50, b"carol": 0}
     tags = {}
     for tag in (b"alice", *callees):
         stream = {b"flags": [b"RTP"], b"stats": {b"packets": packets[tag]}}
-        tags[tag] = {b"medias": [{b"streams": [stream]}] * 2}  # sound and pictures
+        tags[tag] = {b"medias": [{b"streams": [stream]}] * 2}  # audio and video
     found = {"caller": {"packets": 18}, "callee": {"packets": 100}}
     assert quality_of({b"tags": tags}, b"alice") == found
 
 
-def test_a_call_that_comes_back_has_its_engine_already(tmp_path):
+def test_spiralled_call_is_anchored_only_once(tmp_path):
     said = []
 
     async def policy(request) -> None:

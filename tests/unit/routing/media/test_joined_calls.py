@@ -1,4 +1,4 @@
-"""What the engine of a call is told of somebody from another call."""
+"""Tests for the media relay commands of bridged calls."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from workers.control.commands.b2b import Party, begin_call
 
 
 @pytest.mark.parametrize("has_engine", [True, False])
-def test_an_engine_learns_where_a_phone_is_but_not_another_engine(tmp_path, has_engine):
+def test_endpoint_learning_is_off_towards_another_relay(tmp_path, has_engine):
     async def policy(request) -> None:
         call = await request.transfer() if request.method == "REFER" else request
         if has_engine or call is request:
@@ -29,8 +29,8 @@ def test_an_engine_learns_where_a_phone_is_but_not_another_engine(tmp_path, has_
     assert offer.get(b"endpoint-learning") == ([b"off"] if has_engine else None)
 
 
-def test_nor_does_it_learn_where_the_next_one_is(tmp_path):
-    """Who is transferred again is in a joined call by then."""
+def test_endpoint_learning_stays_off_in_second_transfer(tmp_path):
+    """At the second transfer the transferee is already in a bridged call."""
     call = Call(stage := Stage(tmp_path, transferring))
     alice, bob, carol, dave = call.alice, call.bob, stage.phone("carol", 3), stage.phone("dave", 4)
     call.set_up()
@@ -44,8 +44,11 @@ def test_nor_does_it_learn_where_the_next_one_is(tmp_path):
 
 
 @pytest.mark.parametrize("has_engine", [True, False])
-def test_a_browser_that_is_transferred_hears_of_the_new_party_as_browsers_do(tmp_path, has_engine):
-    """From its own engine, which gets plain media from that of the new call, or from that one."""
+def test_transferred_browser_gets_webrtc_sdp_for_target(tmp_path, has_engine):
+    """The SDP comes from the browser's own media relay, or else from that of the new call.
+
+    In the first case the two relays exchange plain RTP.
+    """
 
     async def policy(request) -> None:
         if has_engine or request.method != "INVITE" or request.in_dialog:
@@ -74,7 +77,7 @@ def test_a_browser_that_is_transferred_hears_of_the_new_party_as_browsers_do(tmp
 
 
 @pytest.mark.parametrize("named", ["bob", "carol"])
-def test_what_joined_sides_say_passes_the_engine_that_one_of_them_has(tmp_path, named):
+def test_bridged_sdp_passes_through_relay_of_either_leg(tmp_path, named):
     async def policy(request) -> None:
         call = await request.transfer() if request.method == "REFER" else request
         if call is None:
@@ -97,8 +100,8 @@ def test_what_joined_sides_say_passes_the_engine_that_one_of_them_has(tmp_path, 
     assert call.ask(alice, "INVITE", sdp(4004)) == 14_004
 
 
-def test_what_joined_sides_say_passes_both_engines(tmp_path):
-    """Each call keeps the engine that it has, so each side hears of its own alone."""
+def test_bridged_sdp_passes_through_both_relays(tmp_path):
+    """Each leg keeps its media relay, so each party sees only the address of its own relay."""
     call = Call(stage := Stage(tmp_path, transferring))
     alice, bob, carol = call.alice, call.bob, stage.phone("carol", 3)
     call.set_up()
@@ -111,7 +114,7 @@ def test_what_joined_sides_say_passes_both_engines(tmp_path):
     told = [each.split() for each in stage.engine.said()]
     assert [each[0] for each in told] == ["offer", "offer", "answer", "answer"]
     assert [each[-1] for each in told] == ["6002", "16002", "4002", "14002"]
-    assert [each[1:3] for each in told[1:3]] == [["bob", "alice2"]] * 2  # by the names there
+    assert [each[1:3] for each in told[1:3]] == [["bob", "alice2"]] * 2  # with the tags of that leg
     assert call.ask(alice, "INVITE", sdp(4004)) == 24_004
     stage.engine.said()
     assert call.reply(carol, 488, "INVITE") == 0
@@ -120,8 +123,8 @@ def test_what_joined_sides_say_passes_both_engines(tmp_path):
 
 
 @pytest.mark.parametrize("dies", [False, True])
-def test_a_joined_side_that_has_offered_before_may_ask_for_an_offer(tmp_path, dies):
-    """What comes in the 200 is no answer to its last one."""
+def test_bridged_previous_offerer_may_send_offerless_reinvite(tmp_path, dies):
+    """The SDP in the 200 is a new offer, not an answer to that party's previous offer."""
     call = Call(stage := Stage(tmp_path, transferring))
     alice, carol = call.alice, stage.phone("carol", 3)
     call.set_up()
@@ -139,14 +142,14 @@ def test_a_joined_side_that_has_offered_before_may_ask_for_an_offer(tmp_path, di
     assert [told[0], told[3]] == [[kind, "alice2", "bob", port] for kind, port in hers]
 
 
-def test_a_browser_gets_its_answer_as_browsers_do_from_the_next_worker(tmp_path):
+def test_browser_gets_webrtc_answer_from_replacement_worker(tmp_path):
     call = Call(stage := Stage(tmp_path, streams=("ws:192.0.2.100:8080",)))
     call.alice = stage.phone("dave", "192.0.2.4:4000;transport=ws;flow=4")
     call.begin(), stage.restart(), call.reply(call.bob, 200, "INVITE", sdp(5000))
     assert stage.engine.commands[-1][b"ICE"] == b"force"
 
 
-def test_who_fetches_somebody_by_an_engine_is_told_no_port_of_that_one(tmp_path):
+def test_anchored_retriever_is_not_given_port_of_parked_caller(tmp_path):
     async def policy(request) -> None:
         if request.method == "REGISTER":
             request.save()
@@ -163,7 +166,7 @@ def test_who_fetches_somebody_by_an_engine_is_told_no_port_of_that_one(tmp_path)
     assert call.bob.last("INVITE").body == b"", "his engine makes of his offer what she gets"
 
 
-def test_who_is_called_first_by_a_command_is_on_hold_at_his_engine(tmp_path):
+def test_first_party_of_click_to_dial_is_held_at_its_relay(tmp_path):
     call = Call(stage := Stage(tmp_path))
     both = [Party(b"sip:%b@example.com" % name, b"") for name in (b"alice", b"bob")]
     joints = stage.world.joints

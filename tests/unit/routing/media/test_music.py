@@ -1,4 +1,4 @@
-"""What an engine is told of a caller who waits."""
+"""Tests for music on hold played by the media relay."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ NO_MUSIC = "no music: the engine cannot play it"
 
 
 def stage_with(tmp_path, music: str) -> tuple[Stage, list[object]]:
-    """A stage, and what its log warns of."""
+    """Return a `Stage` that parks calls, and the list that collects its log warnings."""
     stage, told = Stage(tmp_path, with_registrar(parks)), []
     worker = stage.world.worker
     worker.features[Anchoring].music = music
@@ -25,7 +25,7 @@ def stage_with(tmp_path, music: str) -> tuple[Stage, list[object]]:
 
 
 def park(stage: Stage, name: str) -> None:
-    """Somebody calls a place, and hangs up."""
+    """Call a parking slot from phone `name`, then hang up."""
     caller = stage.phone(name, "198.51.100.7:5060")
     caller.call_id = name
     stage.send(
@@ -37,7 +37,7 @@ def park(stage: Stage, name: str) -> None:
     stage.send(caller, caller.in_dialog("BYE"))
 
 
-def test_music_begins_when_the_caller_is_there(tmp_path):
+def test_music_starts_once_caller_is_parked(tmp_path):
     stage, warned = stage_with(tmp_path, "/music.wav")
     park(stage, "carrier")
     kinds = [each.partition(" ")[0] for each in stage.engine.said()]
@@ -48,7 +48,7 @@ def test_music_begins_when_the_caller_is_there(tmp_path):
     assert warned == []
 
 
-def test_music_ends_when_somebody_fetches_the_caller(tmp_path):
+def test_music_stops_when_call_is_retrieved(tmp_path):
     stage, _ = stage_with(tmp_path, "/music.wav")
     carrier, desk = stage.phone("carrier", "198.51.100.7:5060"), stage.phone("desk", 1)
     for phone in (carrier, desk):
@@ -64,7 +64,7 @@ def test_music_ends_when_somebody_fetches_the_caller(tmp_path):
     assert told == [f"play media {tag}", f"stop media {tag}"]
 
 
-def test_who_is_brought_to_a_place_by_a_transfer_hears_music(tmp_path):
+def test_caller_parked_by_transfer_hears_music(tmp_path):
     call = Call(stage := stage_with(tmp_path, "/music.wav")[0])
     call.begin(), call.reply(call.bob, 200, "INVITE", sdp(5000)), call.ack()
     stage.send(call.bob, call.bob.in_dialog("REFER", headers="Refer-To: <sip:701@example.com>"))
@@ -73,7 +73,7 @@ def test_who_is_brought_to_a_place_by_a_transfer_hears_music(tmp_path):
     assert [each for each in call.engine.said() if " media " in each][-1].startswith("play ")
 
 
-def test_who_waits_keeps_what_the_policy_wants_of_his_engine(tmp_path):
+def test_parked_call_keeps_relay_options_of_policy(tmp_path):
     async def policy(request) -> None:
         anchor(request, record=True)
         await parks(request)
@@ -84,7 +84,7 @@ def test_who_waits_keeps_what_the_policy_wants_of_his_engine(tmp_path):
     assert stage.engine.commands[0][b"record-call"] == b"yes"
 
 
-def test_who_has_waited_since_before_there_was_music_is_promised_none(tmp_path):
+def test_call_parked_before_music_was_configured_stays_inactive(tmp_path):
     call = Call(stage := stage_with(tmp_path, "")[0])
     call.ask(call.alice, "INVITE", sdp(4000), uri="sip:701@example.com", outside=True), call.ack()
     stage.world.worker.features[Anchoring].music = "/music.wav"
@@ -92,7 +92,7 @@ def test_who_has_waited_since_before_there_was_music_is_promised_none(tmp_path):
     assert b"a=inactive" in call.alice.final_response().body
 
 
-def test_the_log_says_once_that_an_engine_cannot_play(tmp_path):
+def test_playback_failure_is_logged_once_per_relay(tmp_path):
     stage, warned = stage_with(tmp_path, "/music.wav")
     stage.engine.plays = False
     for name in ("one", "two"):
@@ -106,12 +106,12 @@ def test_the_log_says_once_that_an_engine_cannot_play(tmp_path):
     assert warned == [(NO_MUSIC, {"engine": each, "reason": b"none"}) for each in engines]
 
 
-def test_music_that_cannot_be_stopped_or_gets_no_answer_is_no_refusal(tmp_path):
+def test_failed_stop_or_timeout_is_not_logged_as_playback_failure(tmp_path):
     call = Call(stage := Stage(tmp_path))
     media, call.offer = stage.world.worker.features.get(Anchoring), ""
     media.music, stage.engine.plays = "/music.wav", False
     call.begin()
-    for how in (play, stop):  # no engine has the call yet
+    for how in (play, stop):  # the call is not on any relay yet
         how(media, media.worker.dialogs.open(b"alice-2\0alice2"), b"bob")
     call.reply(call.bob, 200, "INVITE", sdp(5000))
     dialog = media.worker.dialogs.open(b"alice-2\0alice2")
@@ -123,7 +123,7 @@ def test_music_that_cannot_be_stopped_or_gets_no_answer_is_no_refusal(tmp_path):
     assert warned == ["media engine is silent"]
 
 
-def test_without_music_the_caller_is_on_hold(tmp_path):
+def test_without_music_parked_caller_is_on_hold(tmp_path):
     stage, _ = stage_with(tmp_path, "")
     caller = stage.phone("carrier", "198.51.100.7:5060")
     stage.send(caller, caller.request("INVITE", "sip:799@example.com", headers=SDP, body=sdp(4)))
@@ -135,7 +135,9 @@ def test_without_music_the_caller_is_on_hold(tmp_path):
     ("music", "is_late", "tag"),
     [("/music.wav", 0, "alice2"), ("/music.wav", 0, "bob"), ("/music.wav", 1, ""), ("", 0, "")],
 )
-def test_who_is_left_alone_hears_music_until_somebody_else_is_there(tmp_path, music, is_late, tag):
+def test_transferee_hears_music_from_transferor_bye_until_target_answers(
+    tmp_path, music, is_late, tag
+):
     call = Call(stage := Stage(tmp_path, transferring))
     stage.world.worker.features[Anchoring].music = music
     carol, by = stage.phone("carol", 3), call.alice if tag == "bob" else call.bob
@@ -151,8 +153,8 @@ def test_who_is_left_alone_hears_music_until_somebody_else_is_there(tmp_path, mu
 
 
 @pytest.mark.parametrize(("leaves", "is_held"), [(1, 0), (0, 0), (1, 1)])
-def test_he_hears_it_if_a_media_server_refuses_as_the_worker_dies(tmp_path, leaves, is_held):
-    """Unless somebody still talks to him, or he has been put on hold."""
+def test_relay_plays_music_if_media_server_rejects_during_worker_crash(tmp_path, leaves, is_held):
+    """No music plays if the transferor is still connected or the transferee is on hold."""
 
     async def policy(request) -> None:
         call = request
@@ -185,8 +187,8 @@ def test_he_hears_it_if_a_media_server_refuses_as_the_worker_dies(tmp_path, leav
     assert told == ["play media alice2"] * (leaves and not is_held)
 
 
-def test_who_waits_keeps_place_and_music_when_his_call_is_asked_after(tmp_path):
-    """The server sends its OPTIONS to itself, then."""
+def test_pinging_parked_call_keeps_its_slot_and_music(tmp_path):
+    """For a parked call the server sends the OPTIONS to itself."""
     stage, _ = stage_with(tmp_path, "/music.wav")
     caller, joints = stage.phone("carrier", "198.51.100.7:5060"), stage.world.joints
     stage.send(caller, caller.request("INVITE", "sip:799@example.com", headers=SDP, body=sdp(4)))

@@ -1,4 +1,4 @@
-"""How an engine is told to speak to the receiver of a description."""
+"""Tests for the media relay options chosen for the receiver of an SDP."""
 
 from __future__ import annotations
 
@@ -15,15 +15,15 @@ PLAIN, BROWSER = b"m=audio 4000 RTP/AVP 0", b"m=audio 4000 UDP/TLS/RTP/SAVPF 111
     [
         ("", WS, PLAIN, "UDP/TLS/RTP/SAVPF"),
         ("", WSS, b"m=audio 4000 RTP/SAVP 0", "UDP/TLS/RTP/SAVPF"),
-        ("", UDP, BROWSER, "RTP/AVP"),  # phones know nothing of that
-        ("", UDP, b"m=audio 4000 RTP/SAVP 0", None),  # as the other side has it
+        ("", UDP, BROWSER, "RTP/AVP"),  # phones do not support DTLS-SRTP
+        ("", UDP, b"m=audio 4000 RTP/SAVP 0", None),  # the sender's profile is kept
         ("", TLS, PLAIN, None),
         ("srtp", WSS, PLAIN, "RTP/SAVP"),
         ("srtp", UDP, BROWSER, "RTP/SAVP"),
         ("webrtc", UDP, PLAIN, "UDP/TLS/RTP/SAVPF"),
     ],
 )
-def test_each_receiver_gets_what_it_understands(profile, transport, text, protocol):
+def test_each_receiver_gets_a_transport_profile_it_supports(profile, transport, text, protocol):
     asked = wishes(profile, transport, text)
     assert asked.get("transport-protocol") == protocol
     assert asked["ICE"] == ("force" if protocol == "UDP/TLS/RTP/SAVPF" else "remove")
@@ -35,9 +35,9 @@ def test_each_receiver_gets_what_it_understands(profile, transport, text, protoc
         ("PCMA", b"m=audio 4 RTP/AVP 111\r\na=rtpmap:111 opus/48000/2", ["OPUS"]),
         ("PCMA", b"m=audio 4 RTP/AVP 101 9\r\na=rtpmap:101 telephone-event/8000", ["G722"]),
         ("PCMA", b"m=audio 4 RTP/AVP 9 111\r\na=rtpmap:111 opus/48000/2", ["G722"]),
-        ("PCMA pcmu", b"m=audio 4 RTP/AVP 9 0", None),  # he knows one of them
+        ("PCMA pcmu", b"m=audio 4 RTP/AVP 9 0", None),  # the caller supports one of them
         ("PCMA", b"", None),
     ],
 )
-def test_a_caller_is_offered_a_codec_that_he_knows(codecs, said, added):
+def test_caller_is_offered_a_codec_it_supports(codecs, said, added):
     assert for_caller(codecs, said) == ({"codec": {"transcode": added}} if added else {})

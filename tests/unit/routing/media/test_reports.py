@@ -1,4 +1,4 @@
-"""What telephones say of the sound of a call reaches its record, however they write it."""
+"""Tests that voice quality reports (vq-rtcpxr) of various phones reach the CDR."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tests.scenarios.telephone import Telephone
 from tests.scenarios.world import World, address
 from workers.settings.storage import DialogSettings
 
-# Yealink and Polycom write a space behind a name, Snom and Grandstream none.
+# Yealink and Polycom put a space after the colon; Snom and Grandstream do not.
 SPACED = (
     "VQSessionReport: CallTerm\r\nCallID: {call}\r\nLocalMetrics:\r\n"
     "PacketLoss: NLR=2.5 JDR=0.0\r\nDelay: RTD=30 ESD=11 IAJ=7 MAJ=9\r\n"
@@ -30,7 +30,7 @@ FOUND = {"lost_percent": 2.5, "jitter_ms": 7.0, "mos": 3.9}
 
 
 class Call:
-    """Alice has talked to bob, and both have hung up."""
+    """A completed call from Alice to Bob."""
 
     def __init__(self, folder) -> None:
         self.world = World(folder, dialogs=DialogSettings(enabled=True, capacity=100))
@@ -50,7 +50,7 @@ class Call:
             )
 
     def report(self, phone: Telephone, text: str, **options: str) -> int:
-        """PUBLISH a report; the status of the answer."""
+        """PUBLISH a quality report from `phone` and return the response status."""
         invite = self.bob.last("INVITE")
         tags = {"of": invite.from_tag.decode(), "to": "bob", "call": invite.call_id.decode()}
         lines = "Event: vq-rtcpxr|Content-Type: application/vq-rtcpxr|Expires: 300"
@@ -70,7 +70,7 @@ def call(tmp_path) -> Call:
     return Call(tmp_path)
 
 
-def test_each_side_says_how_it_has_heard_the_other(call):
+def test_each_party_reports_quality_of_the_other(call):
     assert call.report(call.alice, SPACED) == 200
     answer = call.alice.received[-1]
     assert answer.named(b"Expires") == [b"300"]
@@ -81,8 +81,8 @@ def test_each_side_says_how_it_has_heard_the_other(call):
     assert call.media == {"callee": FOUND, "caller": heard}
 
 
-def test_what_has_been_written_down_stays_as_it_is(call):
-    """Neither a telephone nor an engine changes a call record that has gone out."""
+def test_report_does_not_change_cdr_already_written(call):
+    """Neither a phone nor a media relay can change a CDR once it has been written."""
 
     def seal(record: DialogRecord) -> bool:
         record.flags |= SEALED
@@ -95,13 +95,13 @@ def test_what_has_been_written_down_stays_as_it_is(call):
     assert call.media is None
 
 
-def test_some_name_their_own_tag_first(call):
+def test_report_with_swapped_tags_is_accepted(call):
     swapped = SPACED.replace("{to}", "{x}").replace("{of}", "{to}").replace("{x}", "{of}")
     assert call.report(call.bob, swapped) == 200
     assert call.media == {"caller": FOUND}
 
 
-def test_a_figure_that_stands_for_none_is_left_out(call):
+def test_metric_marked_unavailable_is_omitted(call):
     """RFC 3611 §4.7.5."""
     assert call.report(call.alice, SPACED.replace("MOSLQ=3.9", "MOSLQ=127")) == 200
     assert call.media == {"callee": {"lost_percent": 2.5, "jitter_ms": 7.0}}
@@ -114,12 +114,12 @@ def test_a_figure_that_stands_for_none_is_left_out(call):
     assert call.media == {"callee": FOUND | {"mos": 1.0}}
 
 
-def test_a_caller_is_known_by_any_name_of_his_domain(call):
+def test_reporter_is_matched_by_any_alias_of_its_domain(call):
     assert call.report(call.alice, SPACED, **{"from": "<sips:alice@192.0.2.100>;tag=1"}) == 200
     assert call.media == {"callee": FOUND}
 
 
-def test_snom_comes_again_with_the_tag_of_the_challenge(call):
+def test_snom_report_with_to_tag_of_challenge_is_accepted(call):
     to = "<sip:collector@example.com>;tag=ours"
     assert call.report(call.alice, DENSE, to=to) == 200
     assert call.media == {"callee": {"lost_percent": 2.5, "jitter_ms": 7.0}}
@@ -135,12 +135,12 @@ def test_snom_comes_again_with_the_tag_of_the_challenge(call):
         SPACED.replace("NLR=2.5", "NLR=").replace("IAJ=7", "IAJ=x").replace("MOSLQ=3.9", "MOSLQ=0"),
     ],
 )
-def test_a_report_that_says_nothing_is_answered_all_the_same(call, text):
+def test_empty_report_still_gets_200(call, text):
     assert call.report(call.alice, text) == 200
     assert call.media is None
 
 
-def test_nobody_is_told_of_reports_and_other_events_are_not_taken(call):
+def test_subscribe_to_reports_and_publish_of_other_events_get_489(call):
     for words in ("SUBSCRIBE vq-rtcpxr", "PUBLISH presence", "PUBLISH dialog"):
         method, event = words.split()
         sent = call.alice.request(method, call.alice.aor, headers=f"Event: {event}")
@@ -148,7 +148,7 @@ def test_nobody_is_told_of_reports_and_other_events_are_not_taken(call):
         assert call.alice.received[-1].status == 489
 
 
-def test_a_phone_of_a_hidden_call_names_the_call_id_that_it_knows(call):
+def test_report_may_use_topology_hidden_call_id(call):
     text = SPACED.replace(
         "{call}", call_id_shown(call.world.worker.signer, b"th", b"alice-1", b"tag").decode()
     )
@@ -156,7 +156,7 @@ def test_a_phone_of_a_hidden_call_names_the_call_id_that_it_knows(call):
     assert call.media == {"caller": FOUND}
 
 
-def test_a_phone_names_the_tag_by_which_it_knows_the_other_side(call):
+def test_report_may_use_topology_hidden_tag(call):
     hidden = Hidden(b"tb", b"", b"<sip:192.0.2.100;lr;did=1>")
     own = call.bob.last("INVITE").from_tag
     shown = tag_shown(call.world.worker.signer, hidden, TO_CALLER, own)
@@ -165,7 +165,7 @@ def test_a_phone_names_the_tag_by_which_it_knows_the_other_side(call):
     assert call.media == {"caller": FOUND}
 
 
-def test_what_telephones_say_stands_beside_what_an_engine_has_heard():
+def test_phone_reports_are_merged_with_relay_statistics():
     known = with_found(b"", {"caller": {"packets": 9, "mos": 4.0}, "silent": ["callee"]})
     found = found_in(with_found(known, {"caller": {"mos": 3.9}, "callee": {"mos": 4.1}}))
     assert found == {

@@ -1,4 +1,4 @@
-"""What is an offer and what an answer, and what the record of a call keeps of both."""
+"""Tests for SDP offer/answer tracking and its storage in the dialog record."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ AUDIO, SAFE, FAX = b"m=audio 4 RTP/AVP 0", b"m=audio 4 RTP/SAVP 0", b"m=image 4 
 
 
 def said(method: str, by: str, to: str, status: int = 0) -> Message:
-    """A request from one side to the other, or a response."""
+    """Build a request from tag `by` to tag `to`, or a response if `status` is given."""
     first = f"SIP/2.0 {status} Answer" if status else f"{method} sip:x@192.0.2.2 SIP/2.0"
     tags = [f";tag={tag}" if tag else "" for tag in ((to, by) if status else (by, to))]
     lines = [first, "Via: SIP/2.0/UDP 192.0.2.1;branch=z9hG4bK1", "Call-ID: 1", f"CSeq: 1 {method}"]
@@ -30,23 +30,24 @@ def said(method: str, by: str, to: str, status: int = 0) -> Message:
     ("message", "answered_by", "is_answer"),
     [
         (said("INVITE", "alice", "bob", 200), b"", True),
-        (said("INVITE", "bob", "alice", 200), b"", False),  # who has offered says it once more
+        (said("INVITE", "bob", "alice", 200), b"", False),  # the offerer repeats its offer
         (said("ACK", "alice", "bob"), b"", True),
         (said("INVITE", "alice", "bob"), b"", False),  # another offer
         (said("UPDATE", "alice", "bob"), b"", False),
         (said("PRACK", "alice", "bob"), b"", True),
-        (said("PRACK", "alice", "bob"), b"alice", True),  # repeated
-        (said("PRACK", "alice", "bob"), b"carol", False),  # his is answered: this is the next
+        (said("PRACK", "alice", "bob"), b"alice", True),  # retransmission
+        # the offer is already answered, so this is a new one
+        (said("PRACK", "alice", "bob"), b"carol", False),
         (said("PRACK", "alice", "bob", 200), b"carol", True),
     ],
 )
-def test_who_answers_the_offer_of_bob(message, answered_by, is_answer):
+def test_which_messages_answer_the_pending_offer(message, answered_by, is_answer):
     session = MediaSession(offerer=b"bob", answerer=answered_by)
     assert session.answers(message) == is_answer
 
 
-def test_what_held_before_is_that_of_the_last_agreement():
-    """An offer that nobody has answered never held, and an answer leaves nothing to go back to."""
+def test_rollback_state_is_last_negotiated_sdp():
+    """An unanswered offer never takes effect, and an answer clears the rollback state."""
     session = MediaSession()
     session.note(said("INVITE", "alice", "bob"), b"first", b"")
     assert session.before == b""
@@ -58,14 +59,14 @@ def test_what_held_before_is_that_of_the_last_agreement():
     assert (session.before, session.sides[b"alice"].received) == (b"", b"third")
 
 
-def test_an_offer_that_follows_an_agreement_crosses_none():
+def test_offer_after_completed_negotiation_is_not_glare():
     session = MediaSession(offerer=b"alice", answerer=b"bob")
     session.sides = {b"alice": Side(b"offer"), b"bob": Side(b"yes")}
     session.note(said("UPDATE", "bob", "alice"), b"his own", b"")
     assert (session.before, session.sides[b"alice"].received) == (b"yes", b"offer")
 
 
-def test_who_has_only_rung_is_forgotten_when_another_one_answers():
+def test_early_forks_are_dropped_when_one_answers():
     session = MediaSession()
     session.note(said("INVITE", "alice", ""), b"offer", b"")
     for name, status, known in (("bob", 183, 2), ("carol", 183, 3), ("carol", 200, 2)):
@@ -74,7 +75,7 @@ def test_who_has_only_rung_is_forgotten_when_another_one_answers():
     assert session.has(b"alice", b"carol")
 
 
-def test_of_too_many_who_ring_the_first_are_known():
+def test_only_first_early_forks_are_tracked_up_to_limit():
     session = MediaSession()
     session.note(said("INVITE", "alice", ""), b"offer", b"")
     for number in range(MEDIA_SIDES + 2):
@@ -84,8 +85,11 @@ def test_of_too_many_who_ring_the_first_are_known():
     assert session.sides[b"phone0"].received == b"another"
 
 
-def test_what_the_engine_need_not_see_again():
-    """The last answer; that of another phone, for then it is that one who is to be heard."""
+def test_repeated_answer_is_served_from_cache():
+    """Only the latest answer is cached.
+
+    One from another fork must switch the relay to that fork.
+    """
     session = MediaSession()
     session.note(said("INVITE", "alice", ""), b"offer", b"")
     carol, bob = (said("INVITE", name, "alice", 183) for name in ("carol", "bob"))
@@ -103,11 +107,11 @@ def test_what_the_engine_need_not_see_again():
     [
         (b"x" * 60_000, 2, True),
         (b"x" * 60_000, 3, False),
-        (Random(1).randbytes(MEDIA_RECORD_BYTES), 1, False),  # no room for it in the record
+        (Random(1).randbytes(MEDIA_RECORD_BYTES), 1, False),  # too large for the dialog record
     ],
 )
-def test_descriptions_are_bounded(text, sides, is_kept):
-    """Without them the call goes on with its engine."""
+def test_stored_sdp_is_size_limited(text, sides, is_kept):
+    """If the SDP is dropped, the call still keeps its media relay."""
     session = MediaSession("engine", offerer=b"0", before=b"1")
     session.sides = {b"%d" % n: Side(text, text) for n in range(sides)}
     found = MediaSession.decode(session.encode())
@@ -129,7 +133,7 @@ V4, V6 = address_of(b"192.0.2.1", 5060), address_of(b"2001:db8::1", 5060)
         (b"", None, ""),
     ],
 )
-def test_media_go_where_a_side_wants_them(text, receiver, family):
+def test_address_family_follows_sdp_of_receiver(text, receiver, family):
     session = MediaSession(sides={b"bob": Side(text)})
     assert session.family_of(b"bob", receiver) == family
     assert MediaSession().family_of(b"bob", V6) == "IP6"
@@ -141,16 +145,16 @@ def test_media_go_where_a_side_wants_them(text, receiver, family):
         (SAFE, AUDIO, FAX, True),
         (AUDIO, AUDIO, FAX, False),
         (SAFE, AUDIO, AUDIO, False),
-        (SAFE, FAX, FAX, False),  # it has been one already
+        (SAFE, FAX, FAX, False),  # already T.38
     ],
 )
-def test_the_first_fax_costs_a_phone_its_keys(receiver, before, text, would):
+def test_first_t38_offer_would_lose_srtp_keys(receiver, before, text, would):
     sides = {b"alice": Side(before), b"bob": Side(receiver)}
     session = MediaSession(sides=sides)
     assert session.would_lose_keys(said("INVITE", "alice", "bob"), text) == would
 
 
-def test_an_offer_that_nobody_takes_leads_back_to_where_the_call_was():
+def test_rejected_offer_returns_call_to_original_relay():
     session = MediaSession("first", "7")
     session.move("second", 8)
     session.move("third", 9)
@@ -160,12 +164,12 @@ def test_an_offer_that_nobody_takes_leads_back_to_where_the_call_was():
 
 
 @pytest.mark.parametrize(("group", "number"), [("", 0), ("3", 3), ("three", 0)])
-def test_the_set_of_a_call(group, number):
-    """A peer may have written anything."""
+def test_relay_set_number_is_parsed_with_fallback(group, number):
+    """A peer node may have written an invalid value."""
     assert MediaSession(group=group).engines == number
 
 
-def test_whoever_goes_on_with_a_call_knows_all_of_its_media():
+def test_media_session_round_trip():
     texts = {each.name: f"{each.name}ü" for each in fields(MediaSession) if each.type == "str"}
     tags = {each.name: each.name.encode() for each in fields(MediaSession) if each.type == "bytes"}
     session = MediaSession(**texts, **tags)
@@ -174,7 +178,7 @@ def test_whoever_goes_on_with_a_call_knows_all_of_its_media():
     assert MediaSession.decode(session.encode()) == session
 
 
-def test_of_what_cannot_be_read_nothing_is_known():
+def test_unreadable_media_session_data_is_ignored():
     odd = listed([(b"\xff", b"1"), (b"group", b"\xff"), (b"engine", b"first")])
     for data in (b"not packed", zlib.compress(odd[:-1])):
         assert MediaSession.decode(data) == MediaSession()
