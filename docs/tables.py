@@ -30,11 +30,11 @@ SHIPPED = {
     ("routing", "script"): "routing.py",
 }
 HEAD = """\
-# Every setting of sipherd with its default, but for `domains` and `runtime_dir`, which suit a first
-# try. Leave out what you do not change.
-# Relative names of files and folders start from the folder of this file. `sipherd check -c FILE`
-# names every mistake with its line.
-# A reload takes over the settings marked ↻. The others take a restart, which keeps registrations
+# All sipherd settings with their defaults. Only `domains` and `runtime_dir` differ: they are set
+# for a local test. You can omit any setting that you do not change.
+# Relative paths are resolved from the directory of this file. `sipherd check -c FILE` reports
+# every error with its line number.
+# Settings marked ↻ take effect on reload. The others need a restart, which preserves registrations
 # and calls.
 """
 NORTH = 'north = { uri = "sip:192.0.2.50", weight = 3, calls = 200, per_second = 20 }'
@@ -146,7 +146,7 @@ def gateways() -> str:
         *setting_lines("", GatewaySetSettings),
         "# [gateways.carriers.members]",
         f"# {NORTH}",
-        *comment("What a member may have, with its default:"),
+        *comment("The settings of a member, with their defaults:"),
         *setting_lines("", GatewaySettings),
     ]
     return commented(lines)

@@ -52,7 +52,7 @@ def installed(tmp_path_factory: pytest.TempPathFactory) -> Path:
 def test_installed_package_works_with_empty_configuration(installed):
     (installed / "s.toml").write_text("")
     found = run(installed, "-m", "workers", "check", "-c", "s.toml")
-    assert (found.returncode, found.stdout, found.stderr) == (0, "s.toml: no mistakes.\n", "")
+    assert (found.returncode, found.stdout, found.stderr) == (0, "s.toml: no errors.\n", "")
     shown = run(
         installed,
         "-c",
@@ -78,7 +78,7 @@ def test_missing_default_policy_gives_clear_error(installed):
     assert found.returncode == 1
     assert found.stderr == (
         f"The routing script {installed}/lib/conf/routing.py cannot be read: "
-        "No such file or directory. [routing] script names another.\n"
+        "No such file or directory. Check [routing] script.\n"
     )
 
 

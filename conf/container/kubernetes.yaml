@@ -1,5 +1,6 @@
-# One sipherd per node that is labelled sipherd=yes, on the node's own address: phones have to find it where
-# they registered. [metrics] listen = "0.0.0.0:9090" answers the probes; let only the cluster reach it.
+# Runs one sipherd on each node labelled sipherd=yes. It uses the host network, because phones must reach it
+# at the address where they registered. [metrics] listen = "0.0.0.0:9090" serves the probes; restrict access
+# to that port to the cluster.
 apiVersion: v1
 kind: ConfigMap
 metadata:
@@ -29,7 +30,7 @@ spec:
     spec:
       hostNetwork: true
       nodeSelector: { sipherd: "yes" }
-      # TERM waits for a few seconds at most; the last changes of a database may take ten.
+      # Draining after SIGTERM takes a few seconds; the final database writes may take ten.
       terminationGracePeriodSeconds: 20
       initContainers:
         - name: own-the-folder
@@ -50,7 +51,7 @@ spec:
             httpGet: { path: /health, port: 9090 }
             periodSeconds: 2
             failureThreshold: 1
-          # The server replaces processes that hang by itself, so this one is patient.
+          # sipherd restarts hung processes itself, so this probe is lenient.
           livenessProbe:
             httpGet: { path: /health, port: 9090 }
             periodSeconds: 10

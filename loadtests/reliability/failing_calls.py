@@ -163,7 +163,7 @@ def generation_serves(bench: Bench, number: int) -> bool:
         now = set(bench.workers())
         if len(now) == wanted and not now & before:
             return True
-        if ": workers abandoned " in bench.said():
+        if ": new workers aborted " in bench.said():
             return False
         time.sleep(0.005)
     return False

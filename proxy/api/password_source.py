@@ -90,10 +90,10 @@ def rows_of(question: SubscriberQuestion, password: str | bytes | None) -> Rows:
     if password is None:
         return []
     if not isinstance(password, str | bytes):
-        raise TypeError(f"a password is a text, not {type(password).__name__}")
+        raise TypeError(f"a password must be str or bytes, not {type(password).__name__}")
     text = as_bytes(password)
     if not 0 < len(text) <= PASSWORD_BYTES:
-        raise ValueError(f"a password has 1 to {PASSWORD_BYTES} bytes")
+        raise ValueError(f"a password must have 1 to {PASSWORD_BYTES} bytes")
     name = question.full_name or question.username
     hashes: tuple[Field, Field, Field] = ha1s_of(name, question.realm, text)
     if found := _HA1.fullmatch(text):

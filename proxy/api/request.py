@@ -216,7 +216,7 @@ class Request(ProxyRequest, Server):
         """
         prefix = CALL_ID_PREFIX if call_id is True else as_bytes(call_id or b"")
         if not IS_WORD(prefix):
-            raise ValueError(f"no Call-ID begins with {prefix!r}")
+            raise ValueError(f"{prefix!r} is not a valid Call-ID prefix")
         if not self.in_dialog and self.method != "REGISTER":  # a REGISTER must keep its Contact
             self.record_route()
             flags = (USERS if user else b"") + (NAMED if did_in_user else b"")
@@ -314,7 +314,7 @@ class Request(ProxyRequest, Server):
         over the phone's connection or through its NAT.
         """
         if self.method != "REGISTER":
-            raise ValueError("only a REGISTER has a Path")
+            raise ValueError("Path can be added only to a REGISTER")
         add_path(self.relaying)
 
     @property
@@ -540,7 +540,7 @@ class Request(ProxyRequest, Server):
     ) -> None:
         """Implement `change_from` and `change_to`, keeping the tag and other parameters."""
         if self.in_dialog:
-            raise ValueError("From and To of a dialog are settled (RFC 3261 §12.2.1.1)")
+            raise ValueError("From and To cannot be changed within a dialog (RFC 3261 §12.2.1.1)")
         display = None if display is None else as_bytes(display)
         uri = None if uri is None else as_bytes(uri)
         if display is not None:
@@ -549,7 +549,7 @@ class Request(ProxyRequest, Server):
             try:
                 parse_uri(uri)
             except BadMessage as error:
-                raise ValueError(f"{uri!r} is no URI: {error.reason}") from None
+                raise ValueError(f"{uri!r} is not a valid URI: {error.reason}") from None
         changed = self.relaying.amended().given(header)  # by an earlier call of this method
         address = parse_name_addr(changed or self.message.value(self.message.first_of(header)))
         if user is not None or host is not None:

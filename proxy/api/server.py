@@ -50,7 +50,7 @@ def every(seconds: float, tag: str = "") -> Callable[[Work], Work]:
 
     def timed(work: Work) -> Work:
         if not iscoroutinefunction(work):
-            raise TypeError(f"@every({seconds}) stands before an `async def`")
+            raise TypeError(f"@every({seconds}) must decorate an `async def`")
         work.every = seconds, tag  # type: ignore[attr-defined]
         return work
 
@@ -70,7 +70,7 @@ class Server(_Runner):
     def log(self, event: str, level: str = "info", **fields: object) -> None:
         """Write a log line; `event` is a constant phrase, and `fields` has the variable data."""
         if level not in LEVELS:
-            raise ValueError(f"a level is {', '.join(LEVELS)}, not {level}")
+            raise ValueError(f"level must be one of {', '.join(LEVELS)}, not {level}")
         getattr(self.worker.log, level)(event, **{**self.concerned(), **fields})
 
     def sleep(self, seconds: float) -> Awaitable[None]:
@@ -188,10 +188,12 @@ class Server(_Runner):
     def count(self, name: Text, by: int = 1) -> None:
         """Increase a custom counter that is declared in `[metrics] counters`."""
         if by < 0:
-            raise ValueError("a figure only rises; profiles know what comes and goes")
+            raise ValueError(
+                "a counter can only increase; use a profile for values that go up and down"
+            )
         figures = self.worker.features[Toolbox].figures
         if figures is None:
-            raise RuntimeError("this node has no figures")
+            raise RuntimeError("this node has no custom counters")
         try:
             figures.count(as_text(name), by)
         except KeyError:

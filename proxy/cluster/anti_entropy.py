@@ -163,14 +163,14 @@ class AntiEntropy:
         if pull is None:
             return
         if now - pull.progress_at >= self.settings.pace.sync_silence:
-            self._give_up(now, "nothing came of it")
+            self._give_up(now, "it timed out")
         elif not pull.answered and now - pull.asked_at >= 2 * self.settings.pace.resend:
             self._send_question(pull, now)
 
     def _give_up(self, now: int, why: str) -> None:
         assert self.pull is not None
         donor = self.pull.donor
-        self._hinder(f"the snapshot of node {donor} was given up: {why}")
+        self._hinder(f"the snapshot of node {donor} was aborted: {why}")
         self.wire.tallies["snapshots_failed"] += 1
         self._later[donor] = now + self.settings.pace.hello
         self.pull = None
@@ -266,7 +266,7 @@ class AntiEntropy:
                 self._acknowledge(link, end.question, frame.sequence)
             return
         if not pull.is_whole(frame.sequence, end):
-            self._give_up(now, "its count or digest does not match what came")
+            self._give_up(now, "its record count or digest does not match the received data")
         else:
             self._acknowledge(link, end.question, frame.sequence)
             self._finish(link, pull, now)
@@ -396,4 +396,4 @@ class AntiEntropy:
             self._asked = None
         if self.pull is not None and self.pull.donor == peer:
             self.pull = None
-            self._hinder(f"node {peer} was lost while it was the donor")
+            self._hinder(f"node {peer} went down while sending its snapshot")

@@ -233,7 +233,7 @@ class Cluster:
         takes_part = self.enabled and self.membership.is_enabled(link.peer)
         hop = self.membership.next_hop(link.peer, now) if takes_part else 0
         if hop != link.next_hop:
-            self.wire.note("next hop", f"node {link.peer} is reached over {hop or 'nobody'}")
+            self.wire.note("next hop", f"node {link.peer} is reached via {hop or 'no route'}")
             link.waits_since = now
         link.next_hop = hop
         following = link.following
@@ -293,7 +293,7 @@ class Cluster:
         lead_ms = self.membership.lead_ms(link.peer, self.settings.max_lead_ms)
         for name, epoch, holder in beat.tags:
             if self.tags.hear(name, epoch, holder, wall, lead_ms):
-                text = f"{name} is held by {holder or 'nobody'} since {epoch}"
+                text = f"{name} is held by {holder or 'no node'} since {epoch}"
                 self.wire.note("sharing tag changed", text)
 
     def _on_bye(self, link: Link, frame: Frame, now: int, wall: int) -> None:

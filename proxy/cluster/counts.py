@@ -47,7 +47,7 @@ class Counts:
     def put(self, kind: int, name: bytes, count: int) -> None:
         """Set one of this node's counts."""
         if count < 0:
-            raise ValueError("a count is never below zero")
+            raise ValueError("a count must not be negative")
         if kind in self.disabled:
             count = 0
         if self.own.get((kind, name), 0) == count:

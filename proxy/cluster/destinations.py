@@ -91,7 +91,7 @@ class Destinations:
                 made = merge.make(version, self.node, payload)
             if commit(self.table, key, stamp, made):
                 return True
-        raise LockTimeout(f"what is known under {key!r} is changing too fast")
+        raise LockTimeout(f"too many concurrent changes to the state of {key!r}")
 
 
 def key_of(kind: bytes, about: bytes) -> bytes:

@@ -157,7 +157,7 @@ class Digests:
     def differing(self, sums: bytes) -> bytes:
         """Return one byte per bucket: 1 where `sums` differs from the local checksum, else 0."""
         if len(sums) != SUMS_BYTES:
-            raise ValueError(f"sums of {len(sums)} bytes")
+            raise ValueError(f"invalid checksum list of {len(sums)} bytes")
         p = self._sums
         q = sums
         found = bytearray(BUCKETS)

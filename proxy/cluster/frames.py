@@ -174,7 +174,7 @@ def decode_records(data: bytes, at: int) -> list[Record]:
     p = data
     size = len(data)
     if at + 4 > size:
-        raise BadFrame("a frame of records ends before their number")
+        raise BadFrame("a records frame is truncated before its record count")
     count = get_u32(p, at)
     at += 4
     if count > MOST_RECORDS:
@@ -182,7 +182,7 @@ def decode_records(data: bytes, at: int) -> list[Record]:
     found: list[Record] = []
     for _ in range(count):
         if at + RECORD_HEAD > size:
-            raise BadFrame("a record that begins behind the end of its frame")
+            raise BadFrame("a record starts beyond the end of its frame")
         length = get_u32(p, at)
         key_size = p[at + 6] | p[at + 7] << 8
         body_size = get_u32(p, at + 8)

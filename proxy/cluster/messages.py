@@ -236,7 +236,7 @@ class SyncAsk(NamedTuple):
         """Parse a SYNC_ASK frame body."""
         question, buckets = unpack(_SYNC_ASK, body, 0)
         if buckets != BUCKETS:
-            raise BadFrame(f"sums of {buckets} buckets and not of {BUCKETS}")
+            raise BadFrame(f"checksums for {buckets} buckets instead of {BUCKETS}")
         return cls(question, cut(body, _SYNC_ASK.size, SUMS_BYTES))
 
 
@@ -393,21 +393,21 @@ def unpack(form: Struct, body: bytes, at: int) -> tuple[int, ...]:
     try:
         return form.unpack_from(body, at)
     except error:
-        raise BadFrame(f"a body of {len(body)} bytes that ends too early") from None
+        raise BadFrame(f"a truncated body of {len(body)} bytes") from None
 
 
 def cut(body: bytes, at: int, length: int) -> bytes:
     """Return `length` bytes at offset `at`; raise `BadFrame` if the body is too short."""
     if at + length > len(body):
-        raise BadFrame(f"a body of {len(body)} bytes that ends too early")
+        raise BadFrame(f"a truncated body of {len(body)} bytes")
     return body[at : at + length]
 
 
 def text_of(name: bytes) -> str:
     """Decode a sharing tag name; raise `BadFrame` if it is invalid."""
     if not 0 < len(name) <= bounds.TAG_NAME_BYTES:
-        raise BadFrame(f"a sharing tag's name of {len(name)} bytes")
+        raise BadFrame(f"a sharing tag name of {len(name)} bytes")
     try:
         return name.decode()
     except UnicodeDecodeError:
-        raise BadFrame("a sharing tag's name that is no text") from None
+        raise BadFrame("a sharing tag name that is not UTF-8") from None

@@ -40,14 +40,14 @@ def standing(cluster: Cluster, link: Link, now: int) -> str:
         lacks = missing(cluster.replication.backlog, sending.acked)
         if quiet_ms < STUCK_MS:
             return f"{lacks} behind, catching up"
-        return f"{lacks} behind, takes nothing for {quiet_ms // 1_000} s"
+        return f"{lacks} behind, stalled for {quiet_ms // 1_000} s"
     is_synced = peer.beat is None or peer.beat.synced
     return COMPLETE if sending.started and sending.whole and is_synced else "compares, catching up"
 
 
 def _silence(heard_at: int, is_heard: bool, now: int) -> str:
     if is_heard:
-        return "does not hear this node"
+        return "does not receive this node's heartbeats"
     return "silent" if heard_at == NEVER else f"silent for {(now - heard_at) // 1_000} s"
 
 

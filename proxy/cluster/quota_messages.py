@@ -66,7 +66,7 @@ class PlacesTold(NamedTuple):
         """Parse a PLACES frame body."""
         leader, leader_epoch, session, total, number = unpack(_PLACES, body, 0)
         if number > bounds.COUNTS_PER_FRAME:
-            raise BadFrame(f"a frame of the places on {number} gateways")
+            raise BadFrame(f"a quota frame for {number} gateways")
         at = _PLACES.size
         found = []
         for _ in range(number):
@@ -104,7 +104,7 @@ class Allotting(NamedTuple):
         """Parse an ALLOT frame body."""
         session, number = unpack(_ALLOT, body, 0)
         if number > bounds.COUNTS_PER_FRAME:
-            raise BadFrame(f"a frame of {number} orders")
+            raise BadFrame(f"a frame of {number} quota assignments")
         at = _ALLOT.size
         found = []
         for _ in range(number):

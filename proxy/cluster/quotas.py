@@ -154,7 +154,7 @@ class Sharing:
         self._all_at = -1
         for own in self.own.values():
             own.serial = 0
-        self.wire.note("places on gateways", f"node {leader} divides them")
+        self.wire.note("gateway quota leader changed", f"node {leader} assigns the quotas")
 
     def _is_gone(self, peer: int, now: int) -> bool:
         """Return True if a peer has stopped accepting calls or its lease has expired."""

@@ -283,7 +283,7 @@ class Replication:
         if hello.tables != tables:
             return f"it keeps the tables {hello.tables} and we {tables}"
         if hello.mark and self.settings.mark not in (b"", hello.mark):
-            return "its [node] secret is another one than ours"
+            return "its [node] secret differs from ours"
         return ""
 
     def _refuse(self, link: Link, now: int) -> None:
@@ -292,7 +292,7 @@ class Replication:
         link.sending.stop()
         if now - link.refused_at >= REFUSED_MS:
             link.refused_at = now
-            self.wire.note("node refused", f"node {link.peer}: {link.trouble}")
+            self.wire.note("node rejected", f"node {link.peer}: {link.trouble}")
 
     def on_welcome(self, link: Link, frame: Frame, now: int, wall: int) -> None:
         """Handle WELCOME: set the position at which the peer's changes start."""
@@ -348,7 +348,7 @@ class Replication:
         for table, key, body in records:
             form = forms.get(table)
             if form is None or not form.names(key) or not form.sound(body):
-                raise BadFrame(f"a record of table {table} that is not sound")
+                raise BadFrame(f"a corrupt record of table {table}")
 
     def apply(self, link: Link, records: list[Record], wall: int) -> int:
         """Merge a peer's records into the tables; return 1 plus the number that changed data.

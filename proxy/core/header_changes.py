@@ -76,7 +76,9 @@ class HeaderChanges:
         check_value(value)
         line = name + b": " + value + b"\r\n"
         if len(self.lines) >= CHANGED_LINES or len(self.insert()) + len(line) > CHANGED_BYTES:
-            raise ValueError(f"at most {CHANGED_LINES} lines, {CHANGED_BYTES} bytes may be added")
+            raise ValueError(
+                f"at most {CHANGED_LINES} header lines and {CHANGED_BYTES} bytes may be added"
+            )
         self.lines.append(line)
 
     def remove(self, name: bytes) -> int:
@@ -155,9 +157,9 @@ def change_body(
     content_type = content_type or changes.given(CONTENT_TYPE)
     kind = content_type or (message.value(index) if index >= 0 else b"")
     if body and not kind:
-        raise ValueError("where there was no body one needs its content_type")
+        raise ValueError("content_type is required when adding a body to a message that has none")
     if len(message.data) - len(message.body) + len(body) > DATAGRAM_BYTES:
-        raise ValueError(f"no message has more than {DATAGRAM_BYTES} bytes")
+        raise ValueError(f"a message must not exceed {DATAGRAM_BYTES} bytes")
     changes.remove(b"Content-Type")
     if body and index >= 0:
         changes.edit(index, kind)
@@ -186,12 +188,16 @@ def named_alike(name: bytes) -> object:
 def check_name(name: bytes) -> None:
     """Raise ValueError if a header name is invalid or the header is protected."""
     if not _NAME.fullmatch(name):
-        raise ValueError(f"{name!r} is no header name")
+        raise ValueError(f"{name!r} is not a valid header name")
     if header_id(name) in PROTECTED:
-        raise ValueError(f"{name.decode()} is not for a policy to change like any other header")
+        raise ValueError(
+            f"{name.decode()} is a protected header that a policy cannot change directly"
+        )
 
 
 def check_value(value: bytes) -> None:
     """Raise ValueError if a header value contains line breaks or control characters."""
     if _FORBIDDEN.search(value):
-        raise ValueError(f"a header value holds no line ends and no control characters: {value!r}")
+        raise ValueError(
+            f"a header value must not contain line breaks or control characters: {value!r}"
+        )

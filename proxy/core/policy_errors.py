@@ -43,7 +43,7 @@ def cause(error: BaseException) -> tuple[object, ...]:
 
 def place_of(error: BaseException) -> str:
     """Return the policy file and line from which an exception came, skipping server frames."""
-    place = "its end"  # a missing await is detected when the policy ends
+    place = "end of the policy"  # a missing await is detected when the policy ends
     trace: TracebackType | None = error.__traceback__
     while trace is not None:
         frame = trace.tb_frame

@@ -49,11 +49,11 @@ class Asked:
 
     def __bool__(self) -> bool:
         self._is_awaited = True  # the exception below reports it
-        raise Unawaited(f"nobody has awaited {self._name}()")
+        raise Unawaited(f"missing await for {self._name}()")
 
     def __getattr__(self, name: str) -> Any:
         self._is_awaited = True
-        raise AttributeError(f"nobody has awaited {self._name}(), so there is no `{name}` yet")
+        raise AttributeError(f"missing await for {self._name}(), so `{name}` is not available")
 
     def __del__(self) -> None:
         if self._is_awaited:

@@ -174,15 +174,15 @@ class ProxyRequest(ServerRequest):
     def reply(self, status: int, reason: Text = "", headers: Text = b"", body: Text = b"") -> None:
         """Send a response to the request; `headers` are complete lines, including CRLF."""
         if not 100 <= status <= 699:
-            raise ValueError(f"a status is 100 to 699, not {status}")
+            raise ValueError(f"status must be 100 to 699, not {status}")
         if isinstance(reason, bytes):
             reason = as_text(reason)
         if isinstance(headers, str):
             headers = as_bytes(headers)
         if reason and not reason.isprintable():
-            raise ValueError("a reason holds no line ends and no control characters")
+            raise ValueError("a reason phrase must not contain line breaks or control characters")
         if headers and (not headers.endswith(b"\r\n") or b"\0" in headers):
-            raise ValueError("headers are whole lines, CRLF included")
+            raise ValueError("headers must be complete lines, each ending in CRLF")
         phrase = reason.encode() if reason else reason_phrase(status)
         if status >= 200 and (self.unconfirmed or FORGOTTEN):
             raise self.forgotten()
@@ -223,10 +223,10 @@ def check_targets(worker: WorkerContext, targets: list[Target]) -> None:
     """Raise TypeError for anything but a `Target`, and ValueError for an unknown socket."""
     for target in targets:
         if not isinstance(target, Target):
-            raise TypeError(f"relay takes what lookup() or target_for() made, not {target!r}")
+            raise TypeError(f"relay() takes targets from lookup() or target_for(), not {target!r}")
         if target.socket and not target.methods and target.socket not in worker.identity.sockets:
             names = b", ".join(sorted(worker.identity.sockets)).decode()
-            raise ValueError(f"{target.socket!r} is none of the listeners: {names}")
+            raise ValueError(f"{target.socket!r} is not one of the listeners: {names}")
 
 
 def is_colleague(worker: WorkerContext, user: Uri, home: bytes) -> bool:

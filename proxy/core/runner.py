@@ -104,7 +104,9 @@ class PolicyRunner(ForkUser):
                 self.ended()
             elif not isinstance(awaited, Pending) or not self.may_await(awaited):
                 self.coroutine = None
-                self.mistaken(TypeError("it awaited what nobody will ever finish"))
+                self.mistaken(
+                    TypeError("the policy awaited an object that sipherd cannot complete")
+                )
             elif self.can_wait():
                 self.awaited = awaited
                 awaited.waiter = self
@@ -129,7 +131,9 @@ class PolicyRunner(ForkUser):
         """Count one relay, lookup or wait; raise RuntimeError above POLICY_TURNS."""
         self.turns += 1
         if self.turns > POLICY_TURNS:
-            raise RuntimeError(f"it has relayed, asked and waited {POLICY_TURNS} times")
+            raise RuntimeError(
+                f"the policy reached the limit of {POLICY_TURNS} relays, lookups and waits"
+            )
 
     def pause(self, seconds: float) -> Pending:
         """Return an awaitable that finishes after `seconds`."""
@@ -139,7 +143,7 @@ class PolicyRunner(ForkUser):
         """Give `pending` a deadline of `seconds`; raise Refused (503) if too many are pending."""
         self.take_turn()
         if not self.worker.pendings.begin(pending, seconds, self.worker.now):
-            raise Refused("Too many requests wait", 503, b"Retry-After: 5\r\n")
+            raise Refused("Too Many Pending Requests", 503, b"Retry-After: 5\r\n")
         return pending
 
     def ended(self) -> None:
@@ -161,7 +165,7 @@ class PolicyRunner(ForkUser):
     def forgotten(self) -> Unawaited:
         """Return the exception that names the calls which the policy has not awaited."""
         names = ["authorize"] if self.unconfirmed else FORGOTTEN
-        return Unawaited("nobody has awaited " + ", ".join([f"{name}()" for name in names]))
+        return Unawaited("missing await for " + ", ".join([f"{name}()" for name in names]))
 
     def report_mistake(self, error: BaseException) -> None:
         """Count a policy error and log it, with a traceback the first time."""

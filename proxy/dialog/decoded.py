@@ -223,7 +223,7 @@ CALLER: Final = {  # the caller's strings are stored among those of the dialog
 def decode(key: bytes, payload: bytes) -> DialogRecord:
     """Decode a stored dialog record; raise `CorruptRecord` if it is malformed."""
     if not is_sound(payload):
-        raise CorruptRecord(f"a dialog record of {len(payload)} bytes is not sound")
+        raise CorruptRecord(f"corrupt dialog record of {len(payload)} bytes")
     p = payload
     caller = Leg([*key.split(b"\0", 2), b""][1], state=p[at.AT_STATE])
     for name, index in CALLER.items():

@@ -51,7 +51,7 @@ class Profiles:
             wants = "needs a value" if takes_value else "takes no value"
             raise ProfileUnknown(f"the profile {name.decode('ascii', 'replace')} {wants}")
         if len(value) > PROFILE_VALUE_BYTES:
-            raise ProfileUnknown(f"a value of a profile has at most {PROFILE_VALUE_BYTES} bytes")
+            raise ProfileUnknown(f"a profile value must not exceed {PROFILE_VALUE_BYTES} bytes")
         return name + b"\0" + value
 
     def enter(self, key: bytes, did: bytes, dialog_hash: int, limit: int, now: int) -> bool:

@@ -344,7 +344,7 @@ def _checked(record: DialogRecord) -> bytes:
     except (ValueError, OverflowError):  # a number too large for its field
         possible = False
     if not possible:
-        raise CorruptRecord("a row of dialog is not what we or OpenSIPS could have written")
+        raise CorruptRecord("the dialog row has invalid values")
     return payload
 
 

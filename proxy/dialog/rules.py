@@ -44,7 +44,7 @@ def flag_bits(letters: str) -> int:
     """Convert OpenSIPS' create_dialog flag letters to the stored flag bits."""
     unknown = set(letters) - set(LETTERS)
     if unknown:
-        raise ValueError(f"a dialog has the flags {''.join(LETTERS)}, not {''.join(unknown)}")
+        raise ValueError(f"valid dialog flags are {''.join(LETTERS)}, not {''.join(unknown)}")
     bits = 0
     for letter in letters:
         bits |= LETTERS[letter]

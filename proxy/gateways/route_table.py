@@ -34,7 +34,7 @@ class RouteBook:
         self.times, self._slots, self._slots_at, self._records_at = words[:4]
         self._text_at, self._text_bytes, self._lengths = words[4:7]
         if self._text_at + self._text_bytes > arena.size:
-            raise ShmError(f"{arena.path} has a header that contradicts itself")
+            raise ShmError(f"{arena.path} has an inconsistent header")
 
     @staticmethod
     def write(

@@ -17,5 +17,5 @@ def number_of(name: str) -> int:
     """Return the ID of a rate limit algorithm by case-insensitive name, or raise ValueError."""
     number = NUMBERS.get(name.upper())
     if number is None:
-        raise ValueError(f"there is no algorithm {name}: use one of {', '.join(NUMBERS)}")
+        raise ValueError(f"unknown algorithm {name}: use one of {', '.join(NUMBERS)}")
     return number

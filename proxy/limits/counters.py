@@ -30,19 +30,19 @@ def counter(name: str) -> int:
 
 # core
 RCV_REQUESTS: Final = counter("core:rcv_requests")
-"""Requests that came."""
+"""Requests received."""
 RCV_REPLIES: Final = counter("core:rcv_replies")
-"""Responses that came."""
+"""Responses received."""
 FWD_REQUESTS: Final = counter("core:fwd_requests")
-"""Requests that were sent on."""
+"""Requests forwarded."""
 FWD_REPLIES: Final = counter("core:fwd_replies")
-"""Responses that were sent on."""
+"""Responses forwarded."""
 DROP_REQUESTS: Final = counter("core:drop_requests")
-"""Requests dropped without an answer, on purpose."""
+"""Requests deliberately dropped without a response."""
 DROP_REPLIES: Final = counter("core:drop_replies")
-"""Responses dropped on purpose."""
+"""Responses deliberately dropped."""
 ERR_REQUESTS: Final = counter("core:err_requests")
-"""Malformed requests. Rising fast: scanners, or a broken phone."""
+"""Malformed requests. A fast increase indicates scanners or a broken user agent."""
 ERR_REPLIES: Final = counter("core:err_replies")
 """Malformed responses."""
 BAD_URIS_RCVD: Final = counter("core:bad_URIs_rcvd")
@@ -52,175 +52,179 @@ BAD_MSG_HDR: Final = counter("core:bad_msg_hdr")
 
 # sl: stateless responses
 SL_1XX_REPLIES: Final = counter("sl:1xx_replies")
-"""Answers of class 1xx without a transaction."""
+"""1xx responses sent statelessly."""
 SL_2XX_REPLIES: Final = counter("sl:2xx_replies")
-"""Answers of class 2xx without a transaction."""
+"""2xx responses sent statelessly."""
 SL_3XX_REPLIES: Final = counter("sl:3xx_replies")
-"""Answers of class 3xx without a transaction."""
+"""3xx responses sent statelessly."""
 SL_4XX_REPLIES: Final = counter("sl:4xx_replies")
-"""Answers of class 4xx without a transaction."""
+"""4xx responses sent statelessly."""
 SL_5XX_REPLIES: Final = counter("sl:5xx_replies")
-"""Answers of class 5xx without a transaction."""
+"""5xx responses sent statelessly."""
 SL_6XX_REPLIES: Final = counter("sl:6xx_replies")
-"""Answers of class 6xx without a transaction."""
+"""6xx responses sent statelessly."""
 SL_SENT_REPLIES: Final = counter("sl:sent_replies")
-"""All answers without a transaction."""
+"""All responses sent statelessly."""
 SL_SENT_ERR_REPLIES: Final = counter("sl:sent_err_replies")
-"""Answers to malformed requests."""
+"""Error responses sent for malformed requests."""
 SL_RECEIVED_ACKS: Final = counter("sl:received_ACKs")
-"""ACKs for answers without a transaction."""
+"""ACKs received for stateless responses."""
 
 # tm
 TM_RECEIVED_REPLIES: Final = counter("tm:received_replies")
-"""Responses that came for a transaction."""
+"""Responses received that matched a transaction."""
 TM_RELAYED_REPLIES: Final = counter("tm:relayed_replies")
-"""Responses that went on to the caller."""
+"""Responses relayed upstream."""
 TM_LOCAL_REPLIES: Final = counter("tm:local_replies")
-"""Responses that were made here."""
+"""Responses generated locally in a transaction."""
 TM_UAS_TRANSACTIONS: Final = counter("tm:UAS_transactions")
-"""Requests taken on."""
+"""Server transactions created."""
 TM_UAC_TRANSACTIONS: Final = counter("tm:UAC_transactions")
-"""Branches sent: one for each target of a request."""
+"""Client transactions created, one per branch."""
 TM_2XX_TRANSACTIONS: Final = counter("tm:2xx_transactions")
-"""Requests whose final answer was a 2xx."""
+"""Transactions completed with a 2xx response."""
 TM_3XX_TRANSACTIONS: Final = counter("tm:3xx_transactions")
-"""Requests whose final answer was a 3xx."""
+"""Transactions completed with a 3xx response."""
 TM_4XX_TRANSACTIONS: Final = counter("tm:4xx_transactions")
-"""Requests whose final answer was a 4xx."""
+"""Transactions completed with a 4xx response."""
 TM_5XX_TRANSACTIONS: Final = counter("tm:5xx_transactions")
-"""Requests whose final answer was a 5xx."""
+"""Transactions completed with a 5xx response."""
 TM_6XX_TRANSACTIONS: Final = counter("tm:6xx_transactions")
-"""Requests whose final answer was a 6xx."""
+"""Transactions completed with a 6xx response."""
 TM_INUSE_TRANSACTIONS: Final = counter("tm:inuse_transactions")
-"""Open transactions. The bound is `[limits] transactions` times workers."""
+"""Transactions in memory. The limit is `[limits] transactions` per worker."""
 TM_RETRANSMISSION_REQ_T1_1: Final = counter("tm:retransmission_req_T1_1")
-"""Requests repeated after 0.5 seconds. Rising: loss, or phones that are gone."""
+"""First request retransmissions (after 0.5 s). Indicates packet loss or unreachable phones."""
 TM_RETRANSMISSION_REQ_T1_2: Final = counter("tm:retransmission_req_T1_2")
-"""Requests repeated after one second more."""
+"""Second request retransmissions (1 s after the first)."""
 TM_RETRANSMISSION_REQ_T1_3: Final = counter("tm:retransmission_req_T1_3")
-"""Requests repeated after two seconds more."""
+"""Third request retransmissions (2 s after the second)."""
 TM_RETRANSMISSION_REQ_T2: Final = counter("tm:retransmission_req_T2")
-"""Requests repeated after that."""
+"""Fourth and later request retransmissions."""
 TM_RETRANSMISSION_RPL_T2: Final = counter("tm:retransmission_rpl_T2")
-"""Failures repeated for want of an ACK."""
+"""Failure responses retransmitted because no ACK arrived."""
 TM_TIMEOUT_FINALRESPONSE: Final = counter("tm:timeout_finalresponse")
-"""Branches without an answer for 32 seconds."""
+"""Branches that timed out after 32 seconds without a response."""
 TM_TIMEOUT_FINALRESPONSE_INV: Final = counter("tm:timeout_finalresponse_inv")
-"""Branches that rang until timer C."""
+"""INVITE branches that rang until timer C fired."""
 
 # registrar, usrloc
 REGISTRAR_ACCEPTED_REGS: Final = counter("registrar:accepted_regs")
-"""REGISTERs that were accepted."""
+"""REGISTER requests accepted."""
 REGISTRAR_REJECTED_REGS: Final = counter("registrar:rejected_regs")
-"""REGISTERs that were refused."""
+"""REGISTER requests rejected."""
 USRLOC_LOCATION_EXPIRES: Final = counter("usrloc:location-expires")
-"""Contacts whose time ran out."""
+"""Contacts that expired."""
 
 # sipherd: receiving
 RECEIVED_DATAGRAMS: Final = counter("sipherd:received_datagrams")
-"""Datagrams that came."""
+"""Datagrams received."""
 SENT_DATAGRAMS: Final = counter("sipherd:sent_datagrams")
-"""Datagrams that were sent."""
+"""Datagrams sent."""
 NEIGHBOUR_DATAGRAMS: Final = counter("sipherd:neighbour_datagrams")
-"""Datagrams that a worker read from the socket of another, which had not woken yet."""
+"""Datagrams that a worker read from the socket of another worker that had not woken up yet."""
 SEND_ERRORS: Final = counter("sipherd:send_errors")
-"""Datagrams that the kernel refused to send."""
+"""Datagrams that the kernel failed to send."""
 RECEIVE_DROPS: Final = counter("sipherd:receive_drops")
-"""Dropped by the kernel at a full queue. Above 0: more workers, or a larger `receive_buffer`."""
+"""Datagrams dropped by the kernel because a receive queue was full. If above 0, add workers or
+raise `receive_buffer`.
+"""
 STALE_DATAGRAMS: Final = counter("sipherd:stale_datagrams")
-"""Dropped because the worker had stood still for two seconds or more."""
+"""Datagrams dropped because the worker had stalled for two seconds or more."""
 KEEPALIVES: Final = counter("sipherd:keepalives")
-"""Keep-alives that are no SIP, such as line ends."""
+"""Non-SIP keepalives received, such as CRLF."""
 STUN: Final = counter("sipherd:stun")
-"""Questions by STUN."""
+"""STUN requests received."""
 DROPPED_MALFORMED: Final = counter("sipherd:dropped_malformed")
-"""Malformed and not answerable."""
+"""Malformed messages dropped because no response was possible."""
 HANDED_OFF: Final = counter("sipherd:handed_off")
-"""Datagrams passed to the worker that owns the call: (N-1)/N of them with N workers."""
+"""Datagrams passed to the worker that owns their Call-ID: up to (N-1)/N with N workers."""
 HANDED_IN: Final = counter("sipherd:handed_in")
-"""Datagrams that came from other workers."""
+"""Datagrams received from other workers."""
 INBOX_FULL: Final = counter("sipherd:inbox_full")
-"""Lost at the full ring of another process. `[workers] inbox_bytes` gives workers more room."""
+"""Messages lost because another process's inbox was full. See `[workers] inbox_bytes`."""
 INBOX_WAKEUPS: Final = counter("sipherd:inbox_wakeups")
-"""Times a worker was woken for what other processes had put into its inbox."""
+"""Times a worker was woken up by a message in its inbox."""
 INTERNAL_MESSAGES: Final = counter("sipherd:internal_messages")
-"""Messages of other processes that workers have read."""
+"""Internal messages that workers received from other processes."""
 
 # sipherd: routing
 STATELESS_REQUESTS: Final = counter("sipherd:stateless_requests")
-"""Requests sent on without a transaction, such as ACKs to 2xx."""
+"""Requests forwarded statelessly, such as ACKs for 2xx."""
 STATELESS_RESPONSES: Final = counter("sipherd:stateless_responses")
-"""Responses sent on without a transaction. Rising without a restart: a worker has died."""
+"""Responses forwarded statelessly. An increase without a restart indicates a worker crash."""
 RETRANSMISSIONS_ABSORBED: Final = counter("sipherd:retransmissions_absorbed")
-"""Requests that came again. Rising: loss, or the server is too slow."""
+"""Retransmitted requests absorbed. Indicates packet loss or a slow server."""
 TRANSACTIONS_REFUSED: Final = counter("sipherd:transactions_refused")
-"""503 because a worker had as many transactions as it may."""
+"""Requests rejected with 503 because a worker reached `[limits] transactions`."""
 LOOPS_DETECTED: Final = counter("sipherd:loops_detected")
-"""482 sent. Rising: two systems forward to each other."""
+"""482 Loop Detected responses sent. Indicates a routing loop between two systems."""
 TOO_MANY_HOPS: Final = counter("sipherd:too_many_hops")
-"""483 sent. Rising: two systems forward to each other."""
+"""483 Too Many Hops responses sent. Indicates a routing loop between two systems."""
 TIMER_C_FIRED: Final = counter("sipherd:timer_c_fired")
-"""Calls that rang until timer C."""
+"""Calls that rang until timer C fired."""
 POLICY_ERRORS: Final = counter("sipherd:policy_errors")
-"""Requests at which the policy failed: the log says where."""
+"""Requests for which the policy failed; the log has the location."""
 LOOKUPS: Final = counter("sipherd:lookups")
-"""The policy's questions to web servers."""
+"""HTTP requests made by the policy."""
 LOOKUP_FAILURES: Final = counter("sipherd:lookup_failures")
-"""The policy's questions to web servers that failed."""
+"""HTTP requests by the policy that failed."""
 SQL_QUERIES: Final = counter("sipherd:sql_queries")
-"""The policy's questions to databases."""
+"""SQL queries made by the policy."""
 SQL_QUERY_FAILURES: Final = counter("sipherd:sql_query_failures")
-"""The policy's questions to databases that failed."""
+"""SQL queries by the policy that failed."""
 PENDINGS_REFUSED: Final = counter("sipherd:pendings_refused")
-"""The policy's questions refused because too many were open."""
+"""Async lookups by the policy that were rejected because too many were pending."""
 PENDINGS_LATE: Final = counter("sipherd:pendings_late")
-"""The policy's questions that were not answered in time."""
+"""Async lookups by the policy that timed out."""
 DNS_QUERIES: Final = counter("sipherd:dns_queries")
-"""Questions to name servers."""
+"""DNS queries."""
 DNS_FAILURES: Final = counter("sipherd:dns_failures")
-"""Questions to name servers that failed."""
+"""DNS queries that failed."""
 
 # sipherd: authentication
 AUTH_ACCEPTED: Final = counter("sipherd:auth_accepted")
-"""Requests with the right password."""
+"""Requests authenticated successfully."""
 AUTH_CHALLENGES: Final = counter("sipherd:auth_challenges")
-"""401 and 407 sent. Rising alone: an attacker guesses."""
+"""401 and 407 challenges sent. An increase without `auth_accepted` suggests password guessing."""
 AUTH_WRONG: Final = counter("sipherd:auth_wrong")
-"""Wrong passwords, and users that do not exist."""
+"""Authentication failures caused by a wrong password or an unknown user."""
 AUTH_NOT_OWNER: Final = counter("sipherd:auth_not_owner")
-"""Right password, but for another user's address."""
+"""Requests with valid credentials for an address that belongs to another user."""
 AUTH_OTHER_URI: Final = counter("sipherd:auth_other_uri")
-"""Signed for another Request-URI. Rising: a proxy in front rewrites it, see `check_uri`."""
+"""Credentials whose digest URI differs from the Request-URI. If an upstream proxy rewrites it, see
+`[auth] check_uri`.
+"""
 AUTH_STALE: Final = counter("sipherd:auth_stale")
-"""Nonces that were too old: the phone tries again by itself."""
+"""Credentials with an expired nonce; the phone retries automatically."""
 AUTH_REPLAYS: Final = counter("sipherd:auth_replays")
-"""Nonces used again. Rising: an attacker listens."""
+"""Credentials with a reused nonce. An increase suggests a replay attack."""
 AUTH_UNAVAILABLE: Final = counter("sipherd:auth_unavailable")
-"""503 because nothing was cached and the database away."""
+"""Requests rejected with 503 because the user was not cached and the database was down."""
 AUTH_NO_HASH: Final = counter("sipherd:auth_no_hash")
-"""The user's row lacks the column of the algorithm: see `[auth] algorithms`."""
+"""Credentials whose algorithm has no hash in the user's row. See `[auth] algorithms`."""
 AUTH_FETCHES: Final = counter("sipherd:auth_fetches")
-"""Questions to the database about users."""
+"""User lookups in the database."""
 AUTH_FETCH_FAILURES: Final = counter("sipherd:auth_fetch_failures")
-"""Questions about users that failed."""
+"""User lookups in the database that failed."""
 AUTH_WAITS: Final = counter("sipherd:auth_waits")
-"""Requests that waited for such a question. Nearly all do: `cache_ttl` is too short."""
+"""Requests that waited for a user lookup. If nearly all do, `[auth] cache_ttl` is too short."""
 NONCES_EVICTED: Final = counter("sipherd:nonces_evicted")
-"""Nonces that lost their place too early. Rising: raise `[auth] nonces`."""
+"""Nonces evicted before they expired. If this increases, raise `[auth] nonces`."""
 
 # sipherd: tables
 TABLE_FULL: Final = counter("sipherd:table_full")
-"""No room for a new phone: raise `[location] capacity`."""
+"""Registrations rejected because the location table was full. Raise `[location] capacity`."""
 LOCK_TIMEOUTS: Final = counter("sipherd:lock_timeouts")
-"""Changes given up because another process held the lock for too long."""
+"""Table updates abandoned because another process held the lock for too long."""
 CORRUPT_RECORDS: Final = counter("sipherd:corrupt_records")
-"""Faults of the program. Above 0: report them, with the log."""
+"""Corrupt records found in shared tables. If above 0, report a bug and include the log."""
 COMMIT_CONFLICTS: Final = counter("sipherd:commit_conflicts")
-"""Changes begun anew because another process was quicker."""
+"""Table updates retried because another process changed the record first."""
 REPAIRS: Final = counter("sipherd:repairs")
-"""Locks taken back from the dead."""
+"""Table locks recovered from crashed processes."""
 SLOTS_SCAVENGED: Final = counter("sipherd:slots_scavenged")
-"""Slots taken back from the dead, and on a busy table from the living."""
+"""Table slots reclaimed after a crash, or because a busy table could not free them at once."""
 
 # storage
 STORAGE_ROWS_WRITTEN: Final = counter("storage:rows_written")
@@ -228,105 +232,109 @@ STORAGE_ROWS_WRITTEN: Final = counter("storage:rows_written")
 STORAGE_ROWS_DELETED: Final = counter("storage:rows_deleted")
 """Rows deleted from databases."""
 STORAGE_TRANSACTIONS: Final = counter("storage:transactions")
-"""Transactions with databases."""
+"""Database transactions."""
 STORAGE_FAILURES: Final = counter("storage:failures")
-"""Transactions with databases that failed."""
+"""Database transactions that failed."""
 STORAGE_ROWS_REFUSED: Final = counter("storage:rows_refused")
-"""Rows that a healthy database refused: `sipherd db check`."""
+"""Rows rejected by a reachable database. Run `sipherd db check`."""
 STORAGE_COMPARISONS: Final = counter("storage:comparisons")
-"""Times a whole table was compared with a database."""
+"""Full comparisons of an in-memory table with a database."""
 STORAGE_QUESTIONS: Final = counter("storage:questions")
-"""Questions of workers to the databases."""
+"""Queries that workers sent to the storage process."""
 STORAGE_PARKED: Final = counter("storage:parked")
-"""Answers that waited for the database."""
+"""Responses that had to wait for the database."""
 STORAGE_PARKED_LATE: Final = counter("storage:parked_late")
-"""503 because the database was late."""
+"""Requests rejected with 503 because the database did not respond in time."""
 STORAGE_PARKED_REFUSED: Final = counter("storage:parked_refused")
-"""503 because too many answers waited for the database."""
+"""Requests rejected with 503 because too many responses were waiting for the database."""
 
 # sipherd: processes
 RESTARTS: Final = counter("sipherd:restarts")
-"""Processes that were replaced."""
+"""Processes that were restarted."""
 RELOADS: Final = counter("sipherd:reloads")
-"""Reloads."""
+"""Configuration reloads."""
 RELOADS_REFUSED: Final = counter("sipherd:reloads_refused")
-"""Reloads that were refused."""
+"""Configuration reloads that were rejected."""
 REFUSED_STOPPING: Final = counter("sipherd:refused_stopping")
-"""503 because the server, or a listener, was about to stop."""
+"""Requests rejected with 503 because the server or a listener was shutting down."""
 SLOW_TURNS: Final = counter("sipherd:slow_turns")
-"""Times a worker spent `slow_seconds` on one thing: the policy computes or waits."""
+"""Times a worker was blocked for `[workers] slow_seconds`, usually by the policy."""
 HANGS: Final = counter("sipherd:hangs")
-"""Processes that gave no sign of life and were ended."""
+"""Processes killed because they stopped sending heartbeats."""
 LOG_LINES_DROPPED: Final = counter("sipherd:log_lines_dropped")
-"""Log lines that came faster than they could be written."""
+"""Log lines dropped because they could not be written fast enough."""
 TURNS: Final = counter("sipherd:turns")
-"""Rounds of the workers' loops; datagrams per round say how busy they are."""
+"""Iterations of the workers' event loops. Datagrams per iteration indicate the load."""
 INTERNAL_ERRORS: Final = counter("sipherd:internal_errors")
-"""Faults of the program. Above 0: report them, with the log."""
+"""Unexpected exceptions in sipherd. If above 0, report a bug and include the log."""
 
 # sipherd: limits
 PIPE_REFUSALS: Final = counter("sipherd:pipe_refusals")
-"""Requests that a rate limit kept back."""
+"""Requests denied by a rate limit."""
 PIPES_FULL: Final = counter("sipherd:pipes_full")
-"""Refused for want of a free pipe: raise `[ratelimit] capacity`."""
+"""Requests denied because the pipe table was full. Raise `[ratelimit] capacity`."""
 FLOOD_STOPPED: Final = counter("sipherd:flood_stopped")
-"""Datagrams of banned sources."""
+"""Datagrams dropped because their source was banned."""
 FLOOD_BANS: Final = counter("sipherd:flood_bans")
-"""Bans."""
+"""Bans of source addresses."""
 FLOOD_DISPLACED: Final = counter("sipherd:flood_displaced")
-"""Sources forgotten while they counted. Rising fast: forged addresses, or raise `[flood]
-capacity`."""
+"""Sources evicted from the flood table while still being counted. A fast increase indicates spoofed
+addresses, or that `[flood] capacity` is too low.
+"""
 
 # sipherd: overload (shed requests by type)
 SHED_OPTIONS: Final = counter("sipherd:shed_options")
-"""OPTIONS refused or dropped because of overload."""
+"""OPTIONS requests rejected or dropped because of overload."""
 SHED_REGISTERS: Final = counter("sipherd:shed_registers")
-"""REGISTERs of unknown phones refused or dropped because of overload."""
+"""New registrations rejected or dropped because of overload."""
 SHED_INVITES: Final = counter("sipherd:shed_invites")
-"""New calls refused or dropped because of overload."""
+"""New calls rejected or dropped because of overload."""
 SHED_OTHERS: Final = counter("sipherd:shed_others")
-"""Other new requests refused or dropped because of overload."""
+"""Other new requests rejected or dropped because of overload."""
 SHED_REFRESHES: Final = counter("sipherd:shed_refreshes")
-"""REGISTERs of known phones refused or dropped because of overload."""
+"""Registration refreshes rejected or dropped because of overload."""
 SHED_LATE: Final = counter("sipherd:shed_late")
-"""New requests dropped after `stale_ms`."""
+"""New requests dropped because they were queued for longer than `[overload] stale_ms`."""
 SHED_UNREAD: Final = counter("sipherd:shed_unread")
-"""REGISTERs that the kernel dropped because of overload."""
+"""REGISTER requests dropped by the kernel socket filter because of overload."""
 SHED_ANSWERED: Final = counter("sipherd:shed_answered")
-"""New requests answered with 503 because of overload."""
+"""New requests rejected with 503 because of overload."""
 OVERLOADS: Final = counter("sipherd:overloads")
-"""Times a worker began to refuse new work."""
+"""Times a worker became overloaded and started to reject new requests."""
 
 # dialog
 PROCESSED_DIALOGS: Final = counter("dialog:processed_dialogs")
-"""Tracked calls."""
+"""Dialogs created."""
 EXPIRED_DIALOGS: Final = counter("dialog:expired_dialogs")
-"""Tracked calls whose lifetime was over."""
+"""Dialogs ended because they reached their maximum duration."""
 FAILED_DIALOGS: Final = counter("dialog:failed_dialogs")
-"""Tracked calls that failed."""
+"""Dialogs that failed before being established."""
 
 # sipherd: dialogs
 DIALOGS_UNTRACKED: Final = counter("sipherd:dialogs_untracked")
-"""Calls untracked for want of room: raise `[dialog] capacity`."""
+"""Calls not tracked because the dialog table was full. Raise `[dialog] capacity`."""
 DIALOG_COMMITS_REFUSED: Final = counter("sipherd:dialog_commits_refused")
-"""Changes of calls lost for want of room: raise `[dialog] capacity`."""
+"""Dialog updates lost because the dialog table was full. Raise `[dialog] capacity`."""
 PROFILES_FULL: Final = counter("sipherd:profiles_full")
-"""Faults of the program. Above 0: report them, with the log."""
+"""Times the profile table was full, which should never happen. If above 0, report a bug and include
+the log.
+"""
 PROFILE_REFUSALS: Final = counter("sipherd:profile_refusals")
-"""Calls that a limit of a profile kept out."""
+"""Calls rejected by a profile limit."""
 PROFILE_MEMBERS_SWEPT: Final = counter("sipherd:profile_members_swept")
-"""Calls taken out of profiles after the death of their worker."""
+"""Stale profile entries removed after a worker crash."""
 DIALOG_BYES: Final = counter("sipherd:dialog_byes")
-"""BYEs sent to end calls. Rising: phones vanish."""
+"""BYE requests generated by the server. An increase suggests that phones disappear mid-call."""
 DIALOG_PINGS: Final = counter("sipherd:dialog_pings")
-"""Pings sent within calls."""
+"""In-dialog pings sent."""
 DIALOGS_FORGOTTEN: Final = counter("sipherd:dialogs_forgotten")
-"""Ended calls forgotten before every node knew. Rising: raise `[dialog] capacity`, or bring the
-other node back."""
+"""Ended dialogs dropped before all nodes had received them. If this increases, raise `[dialog]
+capacity` or bring the missing node back.
+"""
 CDR_WRITTEN: Final = counter("sipherd:cdr_written")
-"""Call detail records."""
+"""CDRs written."""
 CDR_FAILURES: Final = counter("sipherd:cdr_failures")
-"""Failures to write call detail records. Above 0: is the disk full?"""
+"""Failed attempts to write CDRs. If above 0, check for a full disk."""
 
 # sipherd: cluster
 CLUSTER_FRAMES_SENT: Final = counter("sipherd:cluster_frames_sent")
@@ -338,200 +346,206 @@ CLUSTER_FRAMES_RECEIVED: Final = counter("sipherd:cluster_frames_received")
 CLUSTER_BYTES_RECEIVED: Final = counter("sipherd:cluster_bytes_received")
 """Bytes received from other nodes."""
 CLUSTER_FRAMES_DROPPED: Final = counter("sipherd:cluster_frames_dropped")
-"""Frames for a node that takes no more, or has gone."""
+"""Frames dropped because the peer was down or its send queue was full."""
 CLUSTER_BEATS_DROPPED: Final = counter("sipherd:cluster_beats_dropped")
-"""Heartbeats without a connection."""
+"""Heartbeats dropped because there was no connection to the peer."""
 CLUSTER_FRAMES_RELAYED: Final = counter("sipherd:cluster_frames_relayed")
-"""Frames passed on between two nodes that do not reach each other."""
+"""Frames relayed between two nodes that have no direct link."""
 CLUSTER_RECORDS_SENT: Final = counter("sipherd:cluster_records_sent")
 """Records sent to other nodes."""
 CLUSTER_RECORDS_APPLIED: Final = counter("sipherd:cluster_records_applied")
-"""Records taken from other nodes."""
+"""Records from other nodes that were applied."""
 CLUSTER_RECORDS_REFUSED: Final = counter("sipherd:cluster_records_refused")
-"""Records not taken: the table was full, or its lock was held."""
+"""Records from other nodes not applied because the table was full or locked."""
 CLUSTER_RECORDS_REPAIRED: Final = counter("sipherd:cluster_records_repaired")
-"""Records that a comparison brought. Rises only after a failure."""
+"""Records repaired by comparison with a peer. Increases only after a failure."""
 CLUSTER_RESENDS: Final = counter("sipherd:cluster_resends")
-"""Batches sent again. Rising: the link loses."""
+"""Replication batches retransmitted. Indicates loss on the cluster link."""
 CLUSTER_GAPS: Final = counter("sipherd:cluster_gaps")
-"""Batches missed. Rising: the link loses."""
+"""Replication batches that were missed. Indicates loss on the cluster link."""
 CLUSTER_OVERRUNS: Final = counter("sipherd:cluster_overruns")
-"""Changes came too fast to be read; everything was compared."""
+"""Overruns of the change ring, each of which triggers a full comparison with the peers."""
 CLUSTER_SNAPSHOTS: Final = counter("sipherd:cluster_snapshots")
-"""Snapshots of whole tables between nodes."""
+"""Full table snapshots transferred between nodes."""
 CLUSTER_SNAPSHOTS_FAILED: Final = counter("sipherd:cluster_snapshots_failed")
-"""Snapshots that failed."""
+"""Snapshot transfers that failed."""
 CLUSTER_CLOCK_LEADS: Final = counter("sipherd:cluster_clock_leads")
-"""Batches not taken because their clock is too far ahead: check NTP."""
+"""Replication batches not applied because the peer's clock is too far ahead. Check NTP."""
 REMOVALS_FORGOTTEN: Final = counter("sipherd:removals_forgotten")
-"""Removed registrations forgotten before every node knew. Rising: raise `[location] capacity`, or
-bring the other node back."""
+"""Tombstones of deleted registrations dropped before all nodes had received them. If this
+increases, raise `[location] capacity` or bring the missing node back.
+"""
 CLUSTER_HELLOS_REFUSED: Final = counter("sipherd:cluster_hellos_refused")
-"""Questions of a node with other tables or another `[node] secret`: see `trouble` in
-`cluster_status`."""
+"""Handshakes rejected because the peer has different `contents` or another `[node] secret`. See
+`trouble` in `cluster_status`.
+"""
 CLUSTER_BAD_FRAMES: Final = counter("sipherd:cluster_bad_frames")
-"""Bytes that are no frame."""
+"""Malformed cluster frames."""
 CLUSTER_STALE_FRAMES: Final = counter("sipherd:cluster_stale_frames")
-"""Frames of an earlier start of a node."""
+"""Frames that a peer sent before its latest restart."""
 CLUSTER_UNKNOWN_FRAMES: Final = counter("sipherd:cluster_unknown_frames")
-"""Frames of an unknown kind."""
+"""Frames of an unknown type."""
 CLUSTER_COUNTS_REFUSED: Final = counter("sipherd:cluster_counts_refused")
-"""Other nodes' counts without room here: raise `[dialog] capacity`; 65,536 of each is the most."""
+"""Counters from other nodes that did not fit. Raise `[dialog] capacity`; the maximum is 65,536 of
+each kind.
+"""
 CLUSTER_IMPOSTORS: Final = counter("sipherd:cluster_impostors")
-"""Frames in another node's name: check the keys."""
+"""Frames sent under another node's ID. Check the keys."""
 CLUSTER_CONNECTIONS_REFUSED: Final = counter("sipherd:cluster_connections_refused")
-"""Connections without an allowed key or, without keys, from an unknown address."""
+"""Cluster connections rejected for an unknown key or, without keys, an unknown address."""
 
 UPGRADES: Final = counter("sipherd:upgrades")
-"""Upgrades in place."""
+"""In-place upgrades."""
 UPGRADES_REFUSED: Final = counter("sipherd:upgrades_refused")
-"""Upgrades that were refused."""
+"""In-place upgrades that were rejected before anything changed."""
 UPGRADES_FAILED: Final = counter("sipherd:upgrades_failed")
-"""Upgrades that failed."""
+"""In-place upgrades that failed."""
 
 # sipherd: streams
 STREAMS_OPEN: Final = counter("sipherd:streams_open")
-"""Open connections by TCP, TLS and WebSocket."""
+"""Open TCP, TLS and WebSocket connections."""
 STREAMS_OPENED: Final = counter("sipherd:streams_opened")
-"""Connections opened since the start."""
+"""TCP, TLS and WebSocket connections opened."""
 STREAMS_CLOSED: Final = counter("sipherd:streams_closed")
-"""Connections closed since the start."""
+"""TCP, TLS and WebSocket connections closed."""
 STREAMS_REFUSED: Final = counter("sipherd:streams_refused")
-"""Connections refused at a bound of `[streams]`."""
+"""Connections rejected by a limit in `[streams]`."""
 STREAMS_GREETINGS_FAILED: Final = counter("sipherd:streams_greetings_failed")
-"""Failed handshakes of TLS or WebSocket. Rising: old phones, or a wrong certificate."""
+"""Failed TLS or WebSocket handshakes. Indicates old phones or a wrong certificate."""
 STREAMS_STUCK: Final = counter("sipherd:streams_stuck")
-"""Connections closed because the other side did not read."""
+"""Connections closed because the peer stopped reading."""
 STREAMS_UNREADABLE: Final = counter("sipherd:streams_unreadable")
-"""Connections closed because the other side did not send SIP."""
+"""Connections closed because the peer did not send valid SIP."""
 STREAMS_PINGS: Final = counter("sipherd:streams_pings")
 """Pings sent over connections."""
 STREAMS_REPEATED: Final = counter("sipherd:streams_repeated")
-"""Requests given to a worker again after 500 ms without an answer."""
+"""Requests from connections that were passed to a worker again after 500 ms without a response."""
 STREAMS_UNDELIVERED: Final = counter("sipherd:streams_undelivered")
-"""Messages whose connection was gone."""
+"""Messages not delivered because their connection had closed."""
 
 NAT_PINGS: Final = counter("sipherd:nat_pings")
-"""Pings sent to phones behind a NAT."""
+"""NAT keepalives (OPTIONS) sent."""
 CERTIFICATE_DAYS_LEFT: Final = counter("sipherd:certificate_days_left")
-"""Days until the first certificate of `[tls]` ends."""
+"""Days until the first `[tls]` certificate expires."""
 
 # set by the timekeeper each second
 LOAD: Final = counter("load:load")
-"""Per cent of its time that a UDP worker is busy, on the average: now."""
+"""Current average load of the UDP workers, in percent."""
 LOAD1M: Final = counter("load:load1m")
-"""Per cent of its time that a UDP worker is busy, on the average: over one minute."""
+"""Average load of the UDP workers over one minute, in percent."""
 LOAD10M: Final = counter("load:load10m")
-"""Per cent of its time that a UDP worker is busy, on the average: over ten minutes."""
+"""Average load of the UDP workers over ten minutes, in percent."""
 LOAD_ALL: Final = counter("load:load-all")
-"""Per cent of its time that a process is busy, on the average: now."""
+"""Current average load of all processes, in percent."""
 LOAD1M_ALL: Final = counter("load:load1m-all")
-"""Per cent of its time that a process is busy, on the average: over one minute."""
+"""Average load of all processes over one minute, in percent."""
 LOAD10M_ALL: Final = counter("load:load10m-all")
-"""Per cent of its time that a process is busy, on the average: over ten minutes."""
+"""Average load of all processes over ten minutes, in percent."""
 SHMEM_MAX_USED_SIZE: Final = counter("shmem:max_used_size")
-"""Most bytes of the table of phones that were in use."""
+"""Peak number of bytes in use in the location table."""
 
 NOTIFIES: Final = counter("sipherd:notifies")
-"""States of busy lamps that were sent."""
+"""BLF and presence NOTIFY requests sent."""
 SUBSCRIPTIONS_REFUSED: Final = counter("sipherd:subscriptions_refused")
-"""Busy lamps for which there was no room; the log line `busy lamp refused` says why."""
+"""Subscriptions rejected by a capacity limit; the log event `subscription rejected` has the
+reason.
+"""
 
 MEDIA_FAILURES: Final = counter("sipherd:media_failures")
-"""Descriptions that no media engine has taken: calls refused, or without sound."""
+"""SDP bodies that no media relay accepted; the call was rejected or has no audio."""
 MEDIA_ERRORS: Final = counter("sipherd:media_errors")
-"""Refusals of media engines; the log has their reasons."""
+"""Error responses from media relays; the log has the reasons."""
 MEDIA_SILENCES: Final = counter("sipherd:media_silences")
-"""Questions that a media engine has not answered."""
+"""Commands to media relays that timed out."""
 MEDIA_QUESTIONS_REFUSED: Final = counter("sipherd:media_questions_refused")
-"""Questions to media engines beyond what one worker keeps open."""
+"""Commands to media relays not sent because the worker had too many pending."""
 MEDIA_ONE_WAY: Final = counter("sipherd:media_one_way")
-"""Answered calls in which a side has sent no media: somebody has heard nothing."""
+"""Answered calls in which one party sent no media (one-way audio)."""
 
 PUSHES_SENT: Final = counter("sipherd:pushes_sent")
-"""Pushes that a service has taken."""
+"""Push notifications accepted by a push service."""
 PUSHES_REFUSED: Final = counter("sipherd:pushes_refused")
-"""Pushes that `[push] url` refused or did not answer, and calls without room for them."""
+"""Push notifications that were rejected, timed out or exceeded a `[push]` limit."""
 PHONES_WOKEN: Final = counter("sipherd:phones_woken")
-"""Phones that came because of a push."""
+"""Apps that re-registered after a push notification."""
 PHONES_TOO_LATE: Final = counter("sipherd:phones_too_late")
-"""Phones that did not come within `[push] seconds`."""
+"""Apps that did not re-register within `[push] seconds`."""
 
 DNS_SLOW_QUERIES: Final = counter("dns:dns_slow_queries")
-"""Questions to name servers that took more than 100 ms."""
+"""DNS queries that took more than 100 ms."""
 SQL_SLOW_QUERIES: Final = counter("sql:sql_slow_queries")
-"""Questions to SQL databases that took more than 100 ms."""
+"""SQL queries that took more than 100 ms."""
 CDB_SLOW_QUERIES: Final = counter("cdb:cdb_slow_queries")
-"""Questions to Redis that took more than 100 ms."""
+"""Redis queries that took more than 100 ms."""
 SQL_TOTAL_QUERIES: Final = counter("sql:sql_total_queries")
-"""Questions to SQL databases."""
+"""SQL queries."""
 CDB_TOTAL_QUERIES: Final = counter("cdb:cdb_total_queries")
-"""Questions to Redis."""
+"""Redis queries."""
 
 # sipherd: rejected out-of-dialog requests, by source of the rejection
 REFUSALS_PHONE: Final = counter("sipherd:refusals_phone")
-"""Requests outside a call that were refused by a phone."""
+"""Out-of-dialog requests rejected by a registered phone."""
 REFUSALS_GATEWAY: Final = counter("sipherd:refusals_gateway")
-"""Requests outside a call that were refused by a gateway."""
+"""Out-of-dialog requests rejected by a gateway."""
 REFUSALS_SERVER: Final = counter("sipherd:refusals_server")
-"""Requests outside a call that were refused by another address."""
+"""Out-of-dialog requests rejected by a next hop that is neither a phone nor a gateway."""
 REFUSALS_NO_ANSWER: Final = counter("sipherd:refusals_no_answer")
-"""Requests outside a call that nobody answered."""
+"""Out-of-dialog requests that timed out or had no reachable target."""
 REFUSALS_NO_PHONE: Final = counter("sipherd:refusals_no_phone")
-"""Requests outside a call that were refused by us: no phone was registered."""
+"""Out-of-dialog requests rejected because the callee was not registered."""
 REFUSALS_NO_GATEWAY: Final = counter("sipherd:refusals_no_gateway")
-"""Requests outside a call that were refused by us: no gateway was free."""
+"""Out-of-dialog requests rejected because no gateway was available."""
 REFUSALS_LIMIT: Final = counter("sipherd:refusals_limit")
-"""Requests outside a call that were refused by a limit of a profile."""
+"""Out-of-dialog requests rejected by a profile limit."""
 REFUSALS_PIPE: Final = counter("sipherd:refusals_pipe")
-"""Requests outside a call that were refused by a rate limit."""
+"""Out-of-dialog requests rejected by a rate limit."""
 REFUSALS_PASSWORD: Final = counter("sipherd:refusals_password")
-"""Requests outside a call that were refused by us for a wrong password."""
+"""Out-of-dialog requests rejected because of a wrong password."""
 REFUSALS_OTHER_USER: Final = counter("sipherd:refusals_other_user")
-"""Requests outside a call that were refused by us for somebody else's address."""
+"""Out-of-dialog requests rejected because they used another user's address."""
 REFUSALS_DATABASE: Final = counter("sipherd:refusals_database")
-"""Requests outside a call that were refused by us: the database could not be asked."""
+"""Out-of-dialog requests rejected because the database was unavailable."""
 REFUSALS_OVERLOAD: Final = counter("sipherd:refusals_overload")
-"""Requests outside a call that were refused by us for want of room."""
+"""Out-of-dialog requests rejected because of too many transactions or dialogs."""
 REFUSALS_REQUEST: Final = counter("sipherd:refusals_request")
-"""Requests outside a call that were refused by us: they break a rule of SIP."""
+"""Out-of-dialog requests rejected because they violate SIP, such as Max-Forwards 0."""
 REFUSALS_FAULT: Final = counter("sipherd:refusals_fault")
-"""Requests outside a call that were refused by us for an error in the policy."""
+"""Out-of-dialog requests rejected because of an error in the policy."""
 REFUSALS_POLICY: Final = counter("sipherd:refusals_policy")
-"""Requests outside a call that were refused by the policy for reasons of its own."""
+"""Out-of-dialog requests rejected by a decision of the policy."""
 
 TRACED: Final = counter("sipherd:traced")
 """Messages copied for traces."""
 TRACE_DROPS: Final = counter("sipherd:trace_drops")
-"""Copies for traces that were lost: a collector is away or too slow."""
+"""Traced messages lost because a collector was unreachable or too slow."""
 
 EVENTS_LOST: Final = counter("sipherd:events_lost")
-"""Events that the history lacks, here or at other nodes: too many waited to be written or sent."""
+"""History events lost, locally or on the way to other nodes, because a queue was full."""
 WEBHOOK_EVENTS: Final = counter("sipherd:webhook_events")
-"""Events that `[webhook] url` has accepted."""
+"""Events accepted by `[webhook] url`."""
 WEBHOOK_FAILURES: Final = counter("sipherd:webhook_failures")
-"""Requests that it refused or did not answer; they are repeated."""
+"""Webhook requests that failed or timed out; they are retried."""
 WEBHOOK_WAITING: Final = counter("sipherd:webhook_waiting")
-"""Events that it has not accepted yet."""
+"""Events queued for the webhook."""
 WEBHOOK_DROPPED: Final = counter("sipherd:webhook_dropped")
-"""Events that it will not get: there was no room for them, or it refused nothing else."""
+"""Webhook events dropped because the queue was full or the receiver rejected them for good."""
 
 TABLES_FULL: Final = counter("sipherd:tables_full")
-"""Records that had to go because a table of the policy was full."""
+"""Records evicted because one of the policy's shared tables was full."""
 TIMED_RUNS: Final = counter("sipherd:timed_runs")
-"""Runs of the policy's work by the clock."""
+"""Runs of the policy's `@every` functions."""
 OWN_REQUESTS: Final = counter("sipherd:own_requests")
-"""Requests that the policy has sent, one for each phone."""
+"""Requests originated by the policy, one per contact."""
 
 TRANSFERS: Final = counter("sipherd:transfers")
-"""Transfers that the server has begun to carry out, because of a REFER or a command."""
+"""Transfers that the server started because of a REFER or a management command."""
 TRANSFERS_JOINED: Final = counter("sipherd:transfers_joined")
-"""Transfers after which two sides talk that did not before."""
+"""Transfers that connected the transferee to the transfer target."""
 TRANSFERS_FAILED: Final = counter("sipherd:transfers_failed")
-"""Transfers of which nothing has come: all talk on as before."""
+"""Transfers that failed, leaving the original call unchanged."""
 
 REFUSALS_MEDIA: Final = counter("sipherd:refusals_media")
-"""Requests outside a call that were refused by us, for no media engine took the call."""
+"""Out-of-dialog requests rejected because no media relay accepted the call."""
 
 REFUSALS_FORBIDDEN_TARGET: Final = counter("sipherd:refusals_forbidden_target")
 """Initial requests that failed because their target led to a protected address."""

@@ -99,7 +99,7 @@ def decode(payload: bytes) -> list[Binding]:
     """Decode a location record into bindings; raise `CorruptRecord` if it is malformed."""
     count = binding_count(payload)
     if count < 0:
-        raise CorruptRecord(f"a location record of {len(payload)} bytes is not sound")
+        raise CorruptRecord(f"corrupt location record of {len(payload)} bytes")
     return [_decode_one(payload, HEAD + index * BINDING) for index in range(count)]
 
 
@@ -153,7 +153,7 @@ def encode(bindings: list[Binding]) -> bytes:
 
 def _encode_one(head: bytearray, pieces: list[bytes], at: int, size: int, binding: Binding) -> int:
     if binding.version >= LAST_VERSION:
-        raise CorruptRecord("a binding's version is the one no clock may reach")
+        raise CorruptRecord("a binding has the reserved maximum version")
     p = head
     put_u64(p, at + AT_VERSION, binding.version)
     put_u32(p, at + AT_EXPIRES, binding.expires)

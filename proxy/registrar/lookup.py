@@ -209,7 +209,7 @@ def target_for(uri: bytes, next_hop: bytes = b"", socket: bytes = b"") -> Target
     send from, as `host:port`; by default it is selected automatically.
     """
     if next_hop and not next_hop.startswith((b"sip:", b"sips:")):
-        raise ValueError(f"a next hop is a SIP URI, not {next_hop!r}")
+        raise ValueError(f"next_hop must be a SIP URI, not {next_hop!r}")
     target = Target.__new__(Target)
     target.uri = uri
     target.received = target.path = target.headers = target.our_name = b""

@@ -158,7 +158,7 @@ def read_push(contact: ContactValue, seconds: int, refuses: bool, rules: PushRul
     if len(token) > PUSH_BYTES:
         raise BadMessage("Push parameters too long", 400)
     if not all(_FITTING.fullmatch(unquote_to_bytes(part)) for part in found):
-        raise BadMessage("Push parameters with other characters than tokens have", 400)
+        raise BadMessage("Invalid characters in push parameters", 400)
     if refuses and seconds < LEAST_S:
         raise Refused("Interval Too Brief", 423, b"Min-Expires: %d\r\n" % LEAST_S)
     return Push(plain + MARK, token, features)

@@ -101,7 +101,7 @@ class Record(NamedTuple):
         text = live[-1].value if live else 0
         if isinstance(text, bytes):  # an external program may have stored a number as text
             if not _WHOLE.fullmatch(text):
-                raise ValueError("the table has a text there, and no number")
+                raise ValueError("the stored value is a string, not a number")
             return self.set(_bounded(int(text) + by), live[-1].ends_ms, mark, now_ms)
         counting = [part for part in live if part.is_number]
         own = next((part for part in reversed(counting) if part.begun[1] == mark[1]), None)
@@ -133,7 +133,7 @@ def _rank(part: Part) -> tuple[int, int, bool, Value]:
 
 def _bounded(value: int) -> int:
     if abs(value) > SCRIPT_NUMBER:
-        raise ValueError(f"a number in a table is at most {SCRIPT_NUMBER}")
+        raise ValueError(f"a number in a table must not exceed {SCRIPT_NUMBER}")
     return value
 
 
@@ -159,23 +159,23 @@ def encode(record: Record) -> bytes:
 def decode(body: bytes) -> Record:
     """Parse a serialized record; raise CorruptRecord if it is invalid."""
     if len(body) < _HEAD.size:
-        raise CorruptRecord("a record of a table that is too short")
+        raise CorruptRecord("a table record is too short")
     cut_version, cut_node, count, until_ms = _HEAD.unpack_from(body)
     parts: list[Part] = []
     at, before = _HEAD.size, (cut_version, cut_node)
     for _ in range(count):
         if at + _PART.size > len(body):
-            raise CorruptRecord("a record of a table that ends before its parts")
+            raise CorruptRecord("a table record is truncated")
         version, node, size, changes, ends_ms = _PART.unpack_from(body, at)
         at += _PART.size
         length = _NUMBER.size if size == _IS_NUMBER else size
         text = body[at : at + length]
         at += length
         if len(text) < length or (version, node) <= before or not node:
-            raise CorruptRecord("a record of a table with a part that cannot be")
+            raise CorruptRecord("a table record has an invalid part")
         value: Value = text if size != _IS_NUMBER else _NUMBER.unpack(text)[0]
         if len(text) > SCRIPT_VALUE_BYTES:
-            raise CorruptRecord("a record of a table with a text that is too long")
+            raise CorruptRecord("a table record has a string that is too long")
         before = (version, node)
         parts.append(Part(before, changes, ends_ms, value))
     return Record((cut_version, cut_node), until_ms, tuple(parts))

@@ -114,13 +114,13 @@ class ScriptTable:
         """Return the expiry time, in wall-clock ms, of a value written now."""
         life = self._seconds if seconds is None else seconds
         if not 0 <= life <= LONGEST_S:
-            raise ValueError(f"nothing lives for {seconds} seconds")
+            raise ValueError(f"invalid lifetime of {seconds} seconds")
         return self._writer.now_ms() + max(int(1_000 * life), 1) if life else FOR_EVER
 
     def _name(self, key: Text) -> bytes:
         """Return the storage key: the table prefix plus `key`, shortened by a hash if too long."""
         if not isinstance(key, str | bytes):
-            raise TypeError(f"a key of a table is a text, not {key!r}")
+            raise TypeError(f"a table key must be str or bytes, not {key!r}")
         name = as_bytes(key)
         if len(name) > SCRIPT_KEY_BYTES:
             digest = blake2b(name, digest_size=_HASH_BYTES).digest()
@@ -165,19 +165,19 @@ def checked(value: Text | int) -> Value:
     if isinstance(value, int):
         return checked_number(value)
     if not isinstance(value, str | bytes):
-        raise TypeError(f"a table keeps texts and whole numbers, not {value!r}")
+        raise TypeError(f"a table value must be str, bytes or int, not {value!r}")
     text = as_bytes(value)
     if len(text) > SCRIPT_VALUE_BYTES:
-        raise ValueError(f"a text in a table has at most {SCRIPT_VALUE_BYTES} bytes")
+        raise ValueError(f"a string in a table must not exceed {SCRIPT_VALUE_BYTES} bytes")
     return text
 
 
 def checked_number(value: int) -> int:
     """Return `value` if it is an integer in range; raise TypeError or ValueError if not."""
     if not isinstance(value, int):
-        raise TypeError(f"a table counts in whole numbers, not by {value!r}")
+        raise TypeError(f"a table increment must be an integer, not {value!r}")
     if abs(value) > SCRIPT_NUMBER:
-        raise ValueError(f"a number in a table is at most {SCRIPT_NUMBER}")
+        raise ValueError(f"a number in a table must not exceed {SCRIPT_NUMBER}")
     return int(value)
 
 

@@ -19,7 +19,7 @@ def texts_in(body: bytes, at: int, sizes: Iterable[int]) -> list[bytes]:
         texts.append(body[at : at + size])
         at += size
     if at > len(body):
-        raise ShmError("an event is cut off")
+        raise ShmError("truncated event")
     return texts
 
 

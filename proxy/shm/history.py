@@ -99,7 +99,7 @@ class Event(NamedTuple):
     def decode(cls, body: bytes) -> Event:
         """Parse a serialized event, ignoring fields from newer versions; ShmError if truncated."""
         if len(body) < FIXED.size:
-            raise ShmError("an event is cut off")
+            raise ShmError("truncated event")
         kind, account, code, node, by, at_ms, *numbers = FIXED.unpack_from(body)
         sizes = [*numbers[3:], account, by]
         *texts, account, by = texts_in(body, FIXED.size, sizes)

@@ -215,7 +215,7 @@ def read(arena: Arena, kind: bytes, layout: str) -> Header:
     if arena.u64(_CHECKSUM) != arena.fold(0, _CHECKSUM, VERSION):
         raise ShmError(f"{path} has a damaged header: its checksum is wrong")
     if arena.copy(_KIND, 16).rstrip(b"\0") != kind:
-        raise ShmError(f"{path} holds something else than {kind.decode()}")
+        raise ShmError(f"{path} is not a {kind.decode()} file")
     if arena.u64(_LAYOUT) != fold(layout.encode(), VERSION):
         raise ShmError(f"{path} was written by a program with another record layout")
     if arena.u64(_FILE_SIZE) != arena.size:
@@ -234,7 +234,7 @@ def read(arena: Arena, kind: bytes, layout: str) -> Header:
 def refuse_if(arena: Arena, contradicts: bool) -> None:
     """Raise ShmError if `contradicts`: the header does not fit the file or this program."""
     if contradicts:
-        raise ShmError(f"{arena.path} has a header that contradicts itself")
+        raise ShmError(f"{arena.path} has an inconsistent header")
 
 
 def set_boot_id(arena: Arena, boot_id: bytes) -> None:

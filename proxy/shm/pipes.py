@@ -236,7 +236,7 @@ class Pipes:
             changed = word + 1 if current else (epoch << 32) | 1
             if self.arena.swap_u64(at, word, changed):
                 return changed & _LOW
-        raise LockTimeout(f"{self.arena.path}: a counter was changed by others all the time")
+        raise LockTimeout(f"{self.arena.path}: too many concurrent changes to a counter")
 
     def _take_back(self, at: int, epoch: int) -> int:
         for _ in range(_TRIES):

@@ -192,7 +192,7 @@ def _examine_stripes(
                 table.arena.u32(stripe_at + _COUNT) != records
                 or table.arena.u64(stripe_at + _UNITS_SUM) != units
             ):
-                faults.append(f"stripe {stripe} counts other records than it has")
+                faults.append(f"stripe {stripe} has a wrong record count")
         finally:
             if locking:
                 table.arena.unlock(stripe_at)
@@ -214,7 +214,7 @@ def _examine_chain(
             faults.append(f"bucket {bucket}: the record at {at} is damaged")
             break
         if steps > _MAX_CHAIN:  # a valid record is only in its own bucket, so this is a cycle
-            faults.append(f"bucket {bucket}: its chain has no end")
+            faults.append(f"bucket {bucket}: its chain has a loop")
             break
         steps += 1
         kept[at >> 5] = 1

@@ -71,7 +71,7 @@ class RowPage:
         """Replace a list with rows that `pack` has already encoded."""
         if len(data) > self.room:
             raise ShmError(
-                f"{self.arena.path}: a list of {len(data)} bytes, room is for {self.room}"
+                f"{self.arena.path}: a list of {len(data)} bytes exceeds the limit of {self.room}"
             )
         at = self._list_at(number)
         if self.arena.lock(at):

@@ -89,12 +89,12 @@ def parse_credentials(value: bytes) -> Credentials | None:
         if out[22] < 0 or out[22] == out[23]:
             raise BadMessage("Credentials with a parameter without a value")
         if i < end and p[i] != ord(","):
-            raise BadMessage("Credentials with something between two parameters")
+            raise BadMessage("Credentials with junk between parameters")
         slot = _slot_of(p, out[20], out[21])
         if slot < 0:
             continue
         if found[slot] is not None:
-            raise BadMessage("Credentials with a parameter twice")
+            raise BadMessage("Credentials with a duplicate parameter")
         found[slot] = _text(value, p, out[22], out[23])
     return _credentials(found)
 

@@ -173,7 +173,7 @@ def skip_quoted(p: bytes, i: int, end: int) -> int:
         if p[i] == ord('"'):
             return i + 1
         i += 2 if p[i] == ord("\\") else 1
-    raise BadMessage("A quoted string does not end")
+    raise BadMessage("Unterminated quoted string")
 
 
 def scan_param(p: bytes, i: int, end: int, out: list[int]) -> int:

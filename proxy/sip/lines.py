@@ -80,7 +80,7 @@ def respelled(data: bytes, start: int) -> bytes:
     if end is None:
         raise BadMessage("The header fields do not end in a blank line")
     if end[0] != b"\r\n\r\n" and data.find(b"\r\n\r\n", start) >= 0:
-        raise BadMessage("A blank line that only some parsers take for one")
+        raise BadMessage("Ambiguous blank line")
     first, *lines = _LINE_END.split(data[start : end.start()])
     kept = [first.rstrip(b" \t")]
     told: dict[int, bytes] = {}
@@ -91,14 +91,14 @@ def respelled(data: bytes, start: int) -> bytes:
             value = value.strip()
             if number in told:
                 if told[number] != value:
-                    raise BadMessage(f"{NAMES[number].decode('ascii')} twice, and not the same")
+                    raise BadMessage(f"Conflicting {NAMES[number].decode('ascii')} headers")
                 continue
             told[number] = value
             value = b" " + value
         kept.append(name.rstrip(b" \t") + colon + _BARE_LF.sub(b"\r\n", value))
     plain = b"\r\n".join([*kept, b"", data[end.end() :]])
     if plain == data:
-        raise BadMessage("A header line that nobody can read")
+        raise BadMessage("Malformed header line")
     return plain
 
 
@@ -272,5 +272,5 @@ def check_call_id(p: bytes, start: int, end: int) -> int:
     if start == end or end - start > _CALL_ID_BYTES:
         raise BadMessage("Call-ID: empty or too long")
     if span_call_id(p, start, end, CALL_ID_CHARS) < end:
-        raise BadMessage("Call-ID: a character that it may not hold")
+        raise BadMessage("Call-ID: invalid character")
     return 0

@@ -430,7 +430,7 @@ def _read_cseq(made: Message, p: bytes) -> int:
     if not made.is_request:
         made.method = made.cseq_method
     elif made.method != made.cseq_method:  # §8.1.1.5
-        raise BadMessage("CSeq: the method is not the request's")
+        raise BadMessage("CSeq: method does not match the request")
     return 0
 
 
@@ -446,7 +446,7 @@ def _read_numbers(made: Message, p: bytes) -> int:
         number = scan_number(p, made.value_start[index], made.value_end[index], _DATAGRAM_BYTES)
         # §18.3: if the body is shorter than declared, reject a request and drop a response.
         if number < 0 or number > made.body_end - made.body_start:
-            raise BadMessage("Content-Length: not a number, or more than there is")
+            raise BadMessage("Content-Length: not a number, or larger than the body")
         made.content_length = number
         made.body_end = made.body_start + number
     return 0

@@ -308,10 +308,10 @@ def uri_with(uri: Uri, user: bytes | None, host: bytes | None, port: int | None)
     try:
         parsed = parse_uri(made)
     except BadMessage as error:
-        raise ValueError(f"{made!r} is no URI: {error.reason}") from None
+        raise ValueError(f"{made!r} is not a valid URI: {error.reason}") from None
     bare = None if host is None else host.lower().strip(b"[]")
     if (user is not None and parsed.user != user) or (bare is not None and parsed.host != bare):
-        raise ValueError(f"{user or host!r} would be read as something else in {made!r}")
+        raise ValueError(f"{user or host!r} is not a valid user or host for {made!r}")
     return made
 
 

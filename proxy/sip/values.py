@@ -265,7 +265,7 @@ def scan_name_addr(p: bytes, start: int, end: int, out: list[int]) -> int:
         i = span_uri(p, i, end, URI)
         out[3] = i
         if i >= end or p[i] != ord(">"):
-            raise BadUri("A URI in <> does not end")
+            raise BadUri("Missing > after URI")
         i += 1
     else:
         # RFC 3261 §20: with a comma, question mark or semicolon in it, a URI must be in <>.
@@ -282,7 +282,7 @@ def scan_name_addr(p: bytes, start: int, end: int, out: list[int]) -> int:
         out[4] = i
         i = _scan_address_params(p, i, end, out)
     if i < end and p[i] != ord(","):
-        raise BadMessage("Something after an address that is no parameter")
+        raise BadMessage("Unexpected text after an address")
     return i
 
 

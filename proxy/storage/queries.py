@@ -87,7 +87,7 @@ def decode_question(data: bytes) -> StorageQuery:
         fields, _ = _decode_fields(data, _QUESTION.size)
         kind, asker, number = _QUESTION.unpack_from(data)
     except struct.error:
-        raise ValueError("a question is cut short") from None
+        raise ValueError("truncated query") from None
     return StorageQuery(kind, asker, number, fields)
 
 
@@ -107,7 +107,7 @@ def decode_part(data: bytes) -> Part:
             fields, at = _decode_fields(data, at)
             rows.append(fields)
     except struct.error:
-        raise ValueError("an answer is cut short") from None
+        raise ValueError("truncated query result") from None
     return Part(number, status, bool(more), rows)
 
 
@@ -133,7 +133,7 @@ def _decode_fields(data: bytes, at: int) -> tuple[Fields, int]:
             fields.append(None)
             continue
         if at + length > len(data):
-            raise ValueError("a field is cut short")
+            raise ValueError("truncated field")
         fields.append(data[at : at + length])
         at += length
     return fields, at

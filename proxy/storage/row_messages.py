@@ -100,13 +100,13 @@ def decode(data: bytes) -> tuple[int, int, int | tuple[int, array[int]] | Answer
             at = _HEAD.size + _BUCKET.size
             sums = array("Q", data[at : at + 8 * BUCKETS])
             if len(sums) != BUCKETS:
-                raise ValueError("a question is cut short")
+                raise ValueError("truncated query")
             return kind, mark, (first, _in_order(sums))
         if kind == ROWS:
             return kind, mark, _answer(orjson.loads(data[_HEAD.size :]))
     except (error, AttributeError, KeyError, TypeError) as wrong:
-        raise ValueError(f"no message about rows: {wrong}") from None
-    raise ValueError(f"a message {kind} about rows")
+        raise ValueError(f"invalid table replication message: {wrong}") from None
+    raise ValueError(f"unknown table replication message type {kind}")
 
 
 def _answer(said: dict[str, Any]) -> Answer:
@@ -118,7 +118,7 @@ def _answer(said: dict[str, Any]) -> Answer:
         width = len(columns[table])
         numbers = all(isinstance(each, int) and 0 <= each <= LARGEST for each in (version, told))
         if not numbers or any(len(row) != width for row in rows) or bool(told) != bool(rows):
-            raise ValueError("a record that contradicts itself")
+            raise ValueError("inconsistent record")
         records.append(Record(table, [str(each) for each in key], version, told, rows))
     return Answer(columns, records, int(said["next"]))
 

@@ -110,7 +110,7 @@ class Framer:
         if p[i] < 32:
             if p[i] == ord("\r") and i + 1 == end:
                 return 0
-            return self.refuse("No message begins so", 400)
+            return self.refuse("Invalid start of message", 400)
         size = message_size(data, i, end)
         if size == 0:
             return self.refuse("The headers are too long", 513) if end - i > MOST else 0

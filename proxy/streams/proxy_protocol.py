@@ -37,17 +37,17 @@ def _line(data: bytes) -> tuple[int, Address | None] | None:
     end = data.find(b"\r\n", 0, _LONGEST_LINE)
     if end < 0:
         if len(data) >= _LONGEST_LINE:
-            raise NoProxy("a PROXY line that does not end")
+            raise NoProxy("PROXY line too long")
         return None
     words = data[:end].split(b" ")
     if words[1] == b"UNKNOWN":
         return end + 2, None
     if len(words) != 6 or words[1] not in (b"TCP4", b"TCP6") or not words[4].isdigit():
-        raise NoProxy("an unreadable PROXY line")
+        raise NoProxy("malformed PROXY line")
     try:
         return end + 2, address_of(words[2], int(words[4]))
     except ValueError as error:
-        raise NoProxy(f"a PROXY line of {error}") from None
+        raise NoProxy(f"invalid PROXY line: {error}") from None
 
 
 def _binary(data: bytes) -> tuple[int, Address | None] | None:
@@ -56,7 +56,7 @@ def _binary(data: bytes) -> tuple[int, Address | None] | None:
     _, command, family, length = _HEAD.unpack_from(data)
     size = _HEAD.size + length
     if command >> 4 != 2 or command & 15 > 1 or size > _MOST:
-        raise NoProxy("an unreadable PROXY header")
+        raise NoProxy("malformed PROXY header")
     if len(data) < size:
         return None
     if command & 15 == 0:  # LOCAL

@@ -34,7 +34,7 @@ class KeptMessage(NamedTuple):
     def decode(cls, body: bytes) -> Self:
         """Parse a stored message; raise ShmError if it is truncated."""
         if len(body) < FIXED.size:
-            raise ShmError("a message is cut off")
+            raise ShmError("truncated message")
         at_us, *sizes = FIXED.unpack_from(body)
         return cls(at_us, *texts_in(body, FIXED.size, sizes))
 

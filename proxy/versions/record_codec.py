@@ -74,7 +74,7 @@ def joined(
     """
     whole = form.restored(theirs, ours)
     if whole is None:
-        raise RestMissing("a brief record of a peer whose rest is not here")
+        raise RestMissing("a peer sent a partial update of a record that is missing here")
     form.mixed = False
     if ours is None:
         me, now_s, grace_s, before = horizon

@@ -103,7 +103,7 @@ def test_ringing_bridge_target_is_cancelled_when_call_ends(sipherd, talking):
         dora.register()
         bridge(sipherd, ours.call_id, "sip:dora@example.com")
         dora.respond(dora.expect(method="INVITE"), 180, "Ringing")
-        with pytest.raises(ServerFailed, match="is being moved"):
+        with pytest.raises(ServerFailed, match="already in progress"):
             bridge(sipherd, ours.call_id, "sip:nobody@example.com")
         assert session(sipherd, ann)["state"] == 3
         end(sipherd, ours.call_id)

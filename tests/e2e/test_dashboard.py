@@ -165,11 +165,11 @@ def test_every_grafana_panel_has_data(place):
     assert [title for title, series in drawn.items() if not any(series)] == []
     (ratio,) = drawn["Answer-seizure ratio"][0]
     assert (ratio["gateway"], ratio["value"]) == ("north", 0.5)
-    (failures,) = drawn["Failures of gateways by code"][0]
+    (failures,) = drawn["Gateway failures by status code"][0]
     assert failures["code"] == "403"
     assert failures["value"] > 0
     for who in ("gateway", "limit"):
         assert ask(f"rate(sipherd_refusals_{who}_total[1m]) > 0"), who
-    calls, capacity = drawn["Calls of gateways"]
+    calls, capacity = drawn["Concurrent calls per gateway"]
     assert {each["value"] for each in capacity} == {20}
     assert len(calls) == 2

@@ -54,7 +54,7 @@ def test_status_page_finds_and_ends_a_call(tmp_path, request):
             viewer.open(f"http://127.0.0.1:{port}/")
             viewer.see("Gateways")  # the text above it depends on the machine's load
             viewer.type("4930111")
-            viewer.see("Calls now")
+            viewer.see("Active calls")
             viewer.see("called 4930333@example.com: not reached: no phone is registered")
             picture = viewer.look(1_000, 780)
             viewer.look(380, 1_100, "dark")
@@ -62,7 +62,7 @@ def test_status_page_finds_and_ends_a_call(tmp_path, request):
                 PICTURE.parent.mkdir(exist_ok=True)
                 PICTURE.write_bytes(picture)
             no_foreign_page_reads_or_presses(viewer, port)
-            for asked in ("Calls now", "End this call?"):
+            for asked in ("Active calls", "End this call?"):
                 viewer.see(asked)
                 viewer.ask("document.querySelector('[name=end] ~ button').focus()")
                 viewer.press("Enter", 13, "\r")
@@ -82,7 +82,7 @@ def no_foreign_page_reads_or_presses(viewer: Viewer, port: int) -> None:
         f"document.body.innerHTML = `<form method=post action='{url}'><input name=gateway"
         " value=north><input name=to value=0></form>`; document.forms[0].submit()"
     )
-    viewer.see("Only this server's own page has buttons.")
+    viewer.see("Changes are accepted only from this server's own status page.")
     viewer.open(ours)
-    assert viewer.ask("document.body.innerText.match(/Switch on/)") is None
-    viewer.see("Calls now")
+    assert viewer.ask("document.body.innerText.match(/Enable/)") is None
+    viewer.see("Active calls")

@@ -82,7 +82,7 @@ def test_install_fails_if_link_path_is_a_directory(machine):
     (machine.folder / "opt/sipherd/bin").mkdir(parents=True)
     refused = machine.run("preinst", "install")
     assert refused.returncode == 1
-    assert "is a folder, and has to be a link" in refused.stderr
+    assert "is a directory but must be a symbolic link" in refused.stderr
     assert machine.versions == ["sipherd"]
 
 

@@ -12,10 +12,10 @@ FAILOVER = Path(__file__).resolve().parents[2] / "conf" / "failover"
     ("said", "told"),
     [
         ("0 serving", "10"),
-        ("2 serving, but not synchronised: node 2 is out of reach", "0"),
-        ("1 not serving: the server stops", "-254"),
-        ("3 /var/lib/sipherd is another user's", "-254"),
-        ("0 serving\n1 not serving: the server stops", "-254"),
+        ("2 serving, but not synchronised: node 2 is unreachable", "0"),
+        ("1 not serving: the server is stopping", "-254"),
+        ("3 /var/lib/sipherd belongs to another user", "-254"),
+        ("0 serving\n1 not serving: the server is stopping", "-254"),
     ],
 )
 def test_keepalived_prefers_fully_synced_node(tmp_path, said, told):

@@ -56,7 +56,7 @@ def registration_ran_out() -> str:
     assert expire(world.location, KEY, alone(1, world.worker.wall)) == 1
     kit.request("INVITE", BOB, password="pw")
     call, ran_out, registered = answers(kit, KEY)
-    assert ran_out == "registration ran out, last at 203.0.113.8:9 (Snom)"
+    assert ran_out == "registration expired, last at 203.0.113.8:9 (Snom)"
     assert registered == "registered from 203.0.113.8:9 (Snom)"
     return call
 
@@ -91,12 +91,12 @@ def nobody_of_that_name() -> str:
 
 def test_six_failures_have_six_distinct_explanations():
     found = {
-        "refused here: wrong password": wrong_password(),
+        "rejected locally: wrong password": wrong_password(),
         "no phone is registered since": registration_ran_out(),
-        'gateway south refused: 403 "Destination not allowed"': carrier_refuses(),
-        'the phone called says 486 "Busy Here"': callee_is_busy(),
+        'rejected by gateway south: 403 "Destination not allowed"': carrier_refuses(),
+        'the callee responded 486 "Busy Here"': callee_is_busy(),
         'the limit "trunk" was reached': over_the_limit(),
-        "no phone is registered, nor was one lately": nobody_of_that_name(),
+        "no phone is registered, and none was recently": nobody_of_that_name(),
     }
     for words, answer in found.items():
         assert words in answer

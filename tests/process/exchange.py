@@ -44,7 +44,7 @@ class Exchange:
         self.invites, self.ringing = [], []
 
     def generation(self, number: int) -> None:
-        wait_for(lambda: f"workers serve generation={number} " in self.server.log)
+        wait_for(lambda: f"workers serving generation={number} " in self.server.log)
 
     def statistic(self, name: str) -> int:
         return int(sum(self.server.ctl("get_statistics", name).values()))

@@ -80,8 +80,8 @@ def test_node_with_wrong_key_cannot_replicate(pair, tmp_path):
     stranger = pair.node(1, pair.url(2), keys(3, 2)).start()
     two = pair.node(2, pair.url(1), keys(2, 1)).start()
     wait_for(lambda: statistic(two, "connections_refused") > 0)
-    assert "connection refused source=127.0.0.1" in wait_for(
-        lambda: two.log if "connection refused" in two.log else ""
+    assert "cluster connection rejected source=127.0.0.1" in wait_for(
+        lambda: two.log if "cluster connection rejected" in two.log else ""
     )
     wait_for(lambda: "this node is refused by=2" in stranger.log)
     register(stranger, "mallory")
@@ -164,7 +164,7 @@ def test_full_disk_does_not_stop_clusterer(two):
     replace_clusterer(one)
     register(one, "alice")
     wait_for(lambda: knows(other, "alice") and are_equal(one, other))
-    assert one.log.count("cluster file not written") == 1
+    assert one.log.count("cannot write cluster state file") == 1
     assert memory(one) == before
     beside.rmdir()
     wait_for(lambda: memory(one) != before)
@@ -209,8 +209,8 @@ def pair_url(server: Server, number: int) -> str:
         ("clusterer_set_cap_status", [1, "x", 0], "Capability not found"),
         ("clusterer_remove_node", [1, 1], "cannot remove itself"),
         ("cluster_status", [7], "Cluster not found"),
-        ("clusterer_reload", [], "SIGHUP takes it over"),
-        ("dlg_cluster_sync", [], "No cluster of this node has it"),
+        ("clusterer_reload", [], "use `sipherd reload`"),
+        ("dlg_cluster_sync", [], "No cluster of this node replicates this data"),
         ("ul_cluster_sync", [], "No other node can be reached"),
     ],
 )
@@ -236,7 +236,7 @@ def refusal(server: Server, method: str, *values: Any) -> str:
 
 def test_standalone_node_reports_no_cluster(make_server):
     server = make_server().start()
-    assert "is in no cluster" in refusal(server, "cluster_status")
+    assert "is not in a cluster" in refusal(server, "cluster_status")
     assert "clusterer" not in server.children()
 
 
@@ -267,7 +267,7 @@ def test_nodes_are_loaded_from_clusterer_table(pair, make_server, tmp_path):
     both(one, other)
     register(one, "alice")
     wait_for(lambda: knows(other, "alice"))
-    assert "node not usable" in one.log
+    assert "invalid node row" in one.log
 
     def neighbours() -> list[tuple[int, int, str]]:
         nodes = one.ctl("clusterer_list")["Clusters"][0]["Nodes"]
@@ -329,11 +329,11 @@ def test_nodes_with_different_secrets_reject_each_other(make_server):
     one = pair.node(1, pair.url(2)).start()
     pair.secret = "fedcba9876543210"
     other = pair.node(2, pair.url(1)).start()
-    words = "its [node] secret is another one than ours"
+    words = "its [node] secret differs from ours"
     for server in (one, other):
         wait_for(lambda server=server: words in status(server)["why"])
         assert not status(server)["synced"]
-        wait_for(lambda server=server: "node refused" in server.log)
+        wait_for(lambda server=server: "node rejected" in server.log)
         wait_for(lambda server=server: statistic(server, "hellos_refused") > 0)
         assert pair.secret not in server.log
 

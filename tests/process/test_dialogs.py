@@ -146,7 +146,7 @@ def test_dialogs_survive_server_restart(make_server, gateway):
     assert len(ids) == CAP
     server.stop()
     server.start()
-    assert "profiles filled members=5" in server.log
+    assert "dialog profiles rebuilt members=5" in server.log
     assert (statistics(server)["active_dialogs"], size(server)) == (CAP, CAP)
     gateway.call(99)
     while (answer := gateway.caller.final()).get("call-id") != "call-99":

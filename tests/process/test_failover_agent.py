@@ -95,7 +95,7 @@ def test_failed_start_logs_the_reason(agent, server):
     server.file.write_text("nonsense\n" + server.file.read_text())
     server.log_path.touch()
     assert agent("start") == GENERIC
-    assert "this is not TOML" in server.log
+    assert "invalid TOML" in server.log
 
 
 @pytest.mark.parametrize("missing", ["configuration", "program"])
@@ -116,7 +116,7 @@ case $1 in
 run) echo $$ >pid && exec sleep 60 ;;
 stop) kill "$(cat pid)" ;;
 health)
-    printf '1 not ser' && sleep 0.3 && printf 'ving: the server starts\\n'
+    printf '1 not ser' && sleep 0.3 && printf 'ving: the server is starting\\n'
     sleep 0.3 && touch serves && echo '0 serving' && exec sleep 60
     ;;
 esac

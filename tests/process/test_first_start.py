@@ -166,4 +166,4 @@ def test_unreachable_database_does_not_delay_startup(make_server):
     server = make_server(SETTINGS + away.replace("MODE", MODES[0]), "sip", POLICY)
     server.launch()
     assert first_answer(server) == b"SIP/2.0 200 False -1"
-    assert "serving without all that the database has" not in server.log
+    assert "serving before the database is fully loaded" not in server.log

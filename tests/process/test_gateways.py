@@ -214,7 +214,7 @@ def test_gateways_added_before_start_get_the_first_call(make_server, carriers):
         *(rules.format(number) for number in range(5_000)),  # so that loading takes a while
     )
     server.start()
-    wait_for(lambda: " gateways read " in server.log)
+    wait_for(lambda: " gateways loaded " in server.log)
     server.stop()
     server.file.write_text(server.file.read_text() + MORE)
     (server.folder / "policy.py").write_text(ROUTED.replace("request.routes()", '"trunks:1"'))
@@ -232,7 +232,7 @@ def test_gateways_added_by_reload_get_the_first_call(make_server, carriers):
         f"INSERT INTO dispatcher (setid, destination) VALUES (1, 'sip:{trunk.address}')",
     )
     server.start()
-    wait_for(lambda: " gateways read " in server.log)
+    wait_for(lambda: " gateways loaded " in server.log)
     assert server.ctl("ul_flush") == "OK", "of a database that only has gateways"
     rules = "INSERT INTO dr_rules (groupid, prefix, gwlist) VALUES ('0', '{}', 'a')"
     change(server, *map(rules.format, range(5_000)))  # so that loading takes a while

@@ -72,7 +72,7 @@ def test_requests_during_handover_need_no_retransmission(
         for number, change in enumerate((more, fewer, fewer, more, more, fewer)):
             change(server)
             rounds = 0
-            while f"workers serve generation={number + 2} " not in server.log:
+            while f"workers serving generation={number + 2} " not in server.log:
                 rounds += 1
                 sent = {f"g{number}-{rounds}-{each}" for each in range(50)}
                 for call_id in sent:
@@ -127,7 +127,7 @@ def test_reload_is_rejected_if_address_is_in_use(exchange):
         port = taken.getsockname()[1]
         edit(server, f':{server.port}"', f':{server.port}", "127.0.0.1:{port}"')
         server.signal(signal.SIGHUP)
-        wait_for(lambda: "is taken: another program listens there" in server.log)
+        wait_for(lambda: "is already in use by another program" in server.log)
     exchange.ring(2)
     exchange.finish()
     assert "workers starting" not in server.log
@@ -168,7 +168,7 @@ def test_calls_of_killed_old_worker_continue_statelessly(
     for row in server.ctl("ps")["Processes"]:
         if row.get("Generation") == 1:
             os.kill(row["PID"], signal.SIGKILL)
-    wait_for(lambda: "workers gone generation=1" in server.log)
+    wait_for(lambda: "old workers exited generation=1" in server.log)
     wait_until_told(server, WorkerCommand.SERVE)
     exchange.finish()
     assert exchange.statistic("stateless_responses") == CALLS

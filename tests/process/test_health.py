@@ -46,10 +46,10 @@ def test_any_frozen_process_makes_server_unhealthy(make_server, monkeypatch):
     becomes(server, HealthStatus.SERVING, "serving")
     worker, everybody = server.workers()[1], [server.pid, *server.children().values()]
     with frozen(worker):
-        becomes(server, HealthStatus.NOT_SERVING, "udp worker 2 gives no sign of life")
+        becomes(server, HealthStatus.NOT_SERVING, "no heartbeat from udp worker 2")
     becomes(server, HealthStatus.SERVING, "serving")
     with frozen(*everybody):
-        becomes(server, HealthStatus.NOT_SERVING, "no process gives a sign of life")
+        becomes(server, HealthStatus.NOT_SERVING, "no heartbeat from any process")
         began = time.monotonic()
         with pytest.raises(NoAnswer, match="the server is frozen") as refused:
             ask(server.runtime, "ps", {})
@@ -61,7 +61,7 @@ def test_any_frozen_process_makes_server_unhealthy(make_server, monkeypatch):
         becomes(server, HealthStatus.NOT_SERVING, "the supervisor is frozen")
     becomes(server, HealthStatus.SERVING, "serving")
     server.signal(signal.SIGKILL)
-    becomes(server, HealthStatus.NOT_SERVING, "no server runs in")
+    becomes(server, HealthStatus.NOT_SERVING, "no server is running in")
 
 
 def test_unreachable_database_reports_not_synced(make_server):
@@ -69,7 +69,7 @@ def test_unreachable_database_reports_not_synced(make_server):
     text = f'[storage]\nurls = ["mysql://u:p@127.0.0.1:{port}/x"]\n'
     mode = 'mode = "single-instance-sql-write-back"\n'
     server = make_server(SETTINGS + text + mode, "sip").start()
-    becomes(server, HealthStatus.NOT_SYNCED, "no database answers")
+    becomes(server, HealthStatus.NOT_SYNCED, "no database is reachable")
     assert server.ctl("uptime")
 
 
@@ -77,7 +77,7 @@ def test_unreachable_peer_reports_not_synced(pair):
     first, other = both(pair.node(1, pair.url(2)), pair.node(2, pair.url(1)))
     becomes(first, HealthStatus.SERVING, "serving")
     with frozen(other.children()["clusterer"]):
-        becomes(first, HealthStatus.NOT_SYNCED, "node 2 is out of reach")
+        becomes(first, HealthStatus.NOT_SYNCED, "node 2 is unreachable")
     becomes(first, HealthStatus.SERVING, "serving")
     other.stop()
     assert (
@@ -88,7 +88,7 @@ def test_unreachable_peer_reports_not_synced(pair):
 def test_http_health_endpoint_returns_200_or_503(make_server):
     port = free_port()
     server = make_server(SETTINGS + f'[metrics]\nlisten = "127.0.0.1:{port}"\n', "sip").start()
-    wait_for(lambda: "metrics are served" in server.log)
+    wait_for(lambda: "metrics endpoint listening" in server.log)
 
     def answer() -> bytes:
         with socket.create_connection(("127.0.0.1", port), PATIENCE_S) as client:

@@ -48,4 +48,4 @@ def test_history_is_replicated_and_survives_crashes(make_server):
         wait_for(lambda server=server: told(server, "4930222"))
         assert told(server, "4930111") == before
     other.stop()
-    wait_for(lambda: told(one, "node 2") == ["out of reach for node 1"])
+    wait_for(lambda: told(one, "node 2") == ["unreachable from node 1"])

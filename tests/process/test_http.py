@@ -38,7 +38,7 @@ class Asked:
         self.port = free_port()
         self.server = make(f'[control]\nhttp = "127.0.0.1:{self.port}"\n{more}')
         self.server.start()
-        wait_for(lambda: "commands are served" in self.server.log)
+        wait_for(lambda: "management interface listening" in self.server.log)
 
     def say(self, method: str, path: str, body: Any, **headers: str) -> tuple[int, bytes]:
         client = http.client.HTTPConnection("127.0.0.1", self.port, timeout=20)
@@ -338,7 +338,7 @@ READ = (
 REFUSED = {
     "auth_show": "User not cached",
     "b2b_terminate_call": "B2B session not found",
-    "clusterer_reload": "The nodes stand in the configuration file",
+    "clusterer_reload": "The nodes are defined in the configuration file",
     "dlg_cluster_sync": "No other node can be reached",
     "dp_translate": "No translation",
     "pike_rm": "Match not found",
@@ -452,7 +452,7 @@ class Scraped:
 def scraped(make_server: Make) -> Scraped:
     found = Scraped(lambda text: make_server(SETTINGS + text))
     found.server.start()
-    wait_for(lambda: "metrics are served" in found.server.log)
+    wait_for(lambda: "metrics endpoint listening" in found.server.log)
     return found
 
 
@@ -472,7 +472,7 @@ def test_metrics_match_control_statistics(scraped):
 def test_restarted_control_process_is_counted_and_serves_metrics(scraped):
     server = scraped.server
     os.kill(server.children()["control"], signal.SIGKILL)
-    wait_for(lambda: server.log.count("metrics are served") == 2)
+    wait_for(lambda: server.log.count("metrics endpoint listening") == 2)
     found = scraped.get()
     assert found["sipherd_restarts_total"] == 1
     assert found['sipherd_process_starts{process="control"}'] == 2
@@ -522,9 +522,9 @@ PRESSED = {"Content-Type": "application/x-www-form-urlencoded"}
 def test_button_post_redirects_to_updated_page(make):
     asked = Asked(make, "changes = true\n[gateways.c.members]\nn = { uri = 'sip:192.0.2.9' }\n")
     origin = {"Origin": f"http://127.0.0.1:{asked.port}"}
-    assert b"Switch off" in asked.say("GET", "/", "")[1]
+    assert b"Disable" in asked.say("GET", "/", "")[1]
     assert asked.say("POST", "/", "gateway=n&to=0", **origin, **PRESSED)[0] == 303
-    assert b"Switch on" in asked.say("GET", "/", "")[1]
+    assert b"Enable" in asked.say("GET", "/", "")[1]
 
 
 def test_status_page_shows_ladder_diagram_of_traced_call(make_server):

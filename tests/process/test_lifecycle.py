@@ -79,7 +79,7 @@ def test_worker_startup_error_aborts_the_start(make_server):
 def test_worker_that_keeps_crashing_aborts_the_start(make_server):
     server = make_server(worker="never_up").launch()
     assert server.wait() == 1
-    assert "times before it was up: killed by SIGKILL" in server.log
+    assert "times during startup: killed by SIGKILL" in server.log
 
 
 def test_port_in_use_gives_clear_error(make_server):
@@ -87,13 +87,13 @@ def test_port_in_use_gives_clear_error(make_server):
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as other:
         other.bind(("127.0.0.1", server.port))
         assert server.launch().wait() == 1
-    assert server.log == f"udp 127.0.0.1:{server.port} is taken: another program listens there.\n"
+    assert server.log == f"udp 127.0.0.1:{server.port} is already in use by another program.\n"
 
 
 def test_second_server_on_same_address_fails(server, make_server):
     second = make_server(SETTINGS.replace("PORT", str(server.port))).launch()
     assert second.wait() == 1
-    assert "is taken" in second.log
+    assert "is already in use" in second.log
     assert server.status() is None
 
 
@@ -101,14 +101,14 @@ def test_second_server_in_same_runtime_dir_fails(server, make_server):
     settings = SETTINGS.replace('"var"', f'"{server.runtime}"')
     second = make_server(settings).launch()
     assert second.wait() == 1
-    assert f"is in use by another sipherd (process {server.pid})" in second.log
+    assert f"is in use by another sipherd (PID {server.pid})" in second.log
     assert server.ctl("uptime")
 
 
 def test_unwritable_runtime_dir_gives_clear_error(make_server):
     server = make_server(SETTINGS.replace('"var"', '"/proc/sipherd"')).launch()
     assert server.wait() == 1
-    assert server.log == "/proc/sipherd cannot be written to: No such file or directory.\n"
+    assert server.log == "/proc/sipherd is not writable: No such file or directory.\n"
 
 
 @pytest.mark.parametrize("name", ["secret", "sipherd.lock", "shards.table", "inbox-1.ring"])
@@ -130,7 +130,7 @@ def test_each_configuration_error_gets_one_line(make_server):
     assert server.wait() == 1
     assert server.log.splitlines() == [
         f"{server.file}:2: [workers] udp must be at least 1, not 0.",
-        f"{server.file}:3: unknown section [nodes]: perhaps [node].",
+        f"{server.file}:3: unknown section [nodes]: perhaps you mean [node].",
     ]
 
 

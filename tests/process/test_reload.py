@@ -120,8 +120,8 @@ def test_reload_command_reports_the_outcome(make_server):
 @pytest.mark.parametrize(
     ("what", "said"),
     [
-        ("not toml", "this is not TOML"),
-        ("[node]\nid = 5\n", "[node] id cannot change while the server runs"),
+        ("not toml", "invalid TOML"),
+        ("[node]\nid = 5\n", "[node] id cannot be changed while the server is running"),
         ("[registrar]\nmin_expires = 9999\n", "needs min_expires"),
     ],
 )
@@ -142,7 +142,7 @@ def test_invalid_settings_are_rejected_with_reason(steady, what, said):
 @pytest.mark.parametrize(
     ("text", "said"),
     [
-        ("def on_request(", "no valid Python"),
+        ("def on_request(", "not valid Python"),
         ("1 / 0", "ZeroDivisionError"),
         ("import sys\nsys.exit(3)", "SystemExit"),
         ("import os\nos._exit(3)", "exit status 3"),

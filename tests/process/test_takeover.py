@@ -151,7 +151,7 @@ def test_tag_follows_local_virtual_ip(make_server):
         wait_for(lambda: acts(server))
         subprocess.run(["ip", "address", "del", *address], check=True)
         wait_for(lambda: not acts(server))
-        wait_for(lambda: "address left" in server.log)
+        wait_for(lambda: "virtual IP lost" in server.log)
         subprocess.run(["ip", "address", "add", *address], check=True)
         wait_for(lambda: acts(server))
     finally:

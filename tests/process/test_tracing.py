@@ -111,7 +111,7 @@ def test_filtered_trace_ends_when_collector_disconnects(make_server: Make, tmp_p
             copies = panel.until("SIP/2.0 200 OK", 9)
         assert traced.ladder(copies, "INVITE") == 2 * CALL
     wait_for(lambda: ctl("trace")["trace destinations"] == [])
-    wait_for(lambda: "it has hung up" in traced.server.log)
+    wait_for(lambda: "the collector closed the connection" in traced.server.log)
 
 
 def test_unreachable_collector_does_not_block_server(make_server: Make, tmp_path: Path) -> None:

@@ -134,15 +134,15 @@ BROKEN = {
     ),
     "other processes": (
         {"supervisor/upgrade_state": ("IPC_VERSION: Final = 2", "IPC_VERSION: Final = 3")},
-        "talk to each other in another way",
+        "uses a different inter-process protocol",
     ),
     "another layout": (
         {"tables/shared_files": ('"shards.table", Shards', '"shards.table", Page')},
-        "holds something else than page",
+        "is not a page",
     ),
     "other settings": (
         {"settings/routing": ("16_384", "8_192")},
-        "[lookups] answer_bytes cannot change",
+        "[lookups] answer_bytes cannot be changed",
     ),
     "ends at once": (
         {"settings/file": ("import json", "import os; os.kill(os.getpid(), 9)")},

@@ -72,7 +72,7 @@ def test_mapping_an_inherited_table_does_not_modify_it(tmp_path, name):
     # change the capacity and fix up the header checksum
     made.arena.put_u64(64, 2 * made.arena.u64(64))
     made.arena.put_u64(256, made.arena.fold(0, 256, 1))
-    with pytest.raises(ShmError, match="contradicts itself"):
+    with pytest.raises(ShmError, match="has an inconsistent header"):
         over(Arena.inherit(made.arena.descriptor, name))
     made.arena.put_u32(8, 999)  # the layout version
     with pytest.raises(ShmError, match=f"{name} has layout version 999"):
@@ -83,7 +83,7 @@ def test_mapping_an_inherited_table_does_not_modify_it(tmp_path, name):
 def test_table_of_another_type_is_rejected(tmp_path, name):
     other = "page" if name != "page" else "shards"
     made = KINDS[other][0](str(tmp_path / other))
-    with pytest.raises(ShmError, match="holds something else"):
+    with pytest.raises(ShmError, match=r"is not a \w+ file"):
         KINDS[name][1](Arena.inherit(made.arena.descriptor, name))
 
 

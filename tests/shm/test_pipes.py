@@ -331,7 +331,7 @@ def test_gains_keep_their_sign_and_fraction():
 
 def test_algorithms_are_looked_up_by_name():
     assert number_of("history") == number_of("SBT") == SBT
-    with pytest.raises(ValueError, match="no algorithm LEAKY"):
+    with pytest.raises(ValueError, match="unknown algorithm LEAKY"):
         number_of("LEAKY")
 
 

@@ -36,7 +36,7 @@ def test_every_kind_of_table_can_be_checked(tmp_path, kind):
 
 def test_check_rejects_a_file_that_is_not_a_record_table(tmp_path):
     Shards.create(str(tmp_path / "shards"), 1)
-    with pytest.raises(ShmError, match="holds something else"):
+    with pytest.raises(ShmError, match=r"is not a \w+ file"):
         check(str(tmp_path / "shards"))
 
 
@@ -45,7 +45,7 @@ def test_check_of_a_live_table_reports_a_miscounted_stripe(table, word, value):
     (key,) = colliding(table, 1, 63)
     put(table, key, b"record")
     table.arena.put_u32(table.stripe_at(63) + layout.BESIDE_LOCK + word, value)
-    assert check(table.arena.path).faults == ["stripe 63 counts other records than it has"]
+    assert check(table.arena.path).faults == ["stripe 63 has a wrong record count"]
     put(table, key, None)
 
 

@@ -42,7 +42,7 @@ def test_a_list_is_read_as_published(tmp_path):
 def test_oversized_list_is_rejected_and_the_old_one_kept():
     page = RowPage.create(None, 1, 60)
     page.publish(0, [[b"x" * 52]])
-    with pytest.raises(ShmError, match="room is for 64"):
+    with pytest.raises(ShmError, match="exceeds the limit of 64"):
         page.publish(0, [[b"x" * 53]])
     assert page.read(0) == (1, [[b"x" * 52]])
 

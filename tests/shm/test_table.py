@@ -339,10 +339,10 @@ def test_file_of_another_kind_or_layout_is_rejected(tmp_path):
     odd = (*sizes[:3], 1, *sizes[4:])  # a geometry that `plan_table` never produces
     larger, _ = layout.plan_table(64, 99_000)
     for name, kind, text, geometry, sentence in (
-        ("size", b"location", layout.TABLE_LAYOUT, larger, "contradicts itself"),
-        ("kind", b"dialog", layout.TABLE_LAYOUT, sizes, "holds something else than location"),
+        ("size", b"location", layout.TABLE_LAYOUT, larger, "has an inconsistent header"),
+        ("kind", b"dialog", layout.TABLE_LAYOUT, sizes, "is not a location"),
         ("layout", b"location", "another", sizes, "another record layout"),
-        ("geometry", b"location", layout.TABLE_LAYOUT, odd, "contradicts itself"),
+        ("geometry", b"location", layout.TABLE_LAYOUT, odd, "has an inconsistent header"),
     ):
         arena = Arena.create(str(tmp_path / name), size)
         layout.write(arena, kind, text, geometry)
@@ -392,7 +392,7 @@ def test_check_terminates_on_a_cyclic_chain_or_free_list(table):
     free = live + layout.SLOT_SIZES[0]
     for at in (live, free):
         table.arena.put_u32(at + layout.NEXT, at >> layout.REF_SHIFT)
-    ends = {"bucket 5: its chain has no end", f"the slot at {free} is free twice"}
+    ends = {"bucket 5: its chain has a loop", f"the slot at {free} is free twice"}
     assert ends <= {*examine(table).faults}
 
 

@@ -284,7 +284,7 @@ def test_failed_reload_reports_error_and_keeps_old_rows(
     wait_for(lambda: node.ctl("domain_dump")["Domains"])
     mariadb.signal(signal.SIGKILL)
     answer = ask(node.folder / "var", "domain_reload", {})
-    assert "No rows have come" in answer["error"]["message"]
+    assert "The table was not reloaded" in answer["error"]["message"]
     assert [each["name"] for each in node.ctl("domain_dump")["Domains"]] == ["example.net"]
     node.stop()
     node.start()

@@ -113,7 +113,7 @@ def test_unknown_error_marks_database_unavailable(make_database, proxy, log, cod
     row = schema.uri.insert().values(username="a", domain="b", uri_user="c")
     with pytest.raises(Unavailable):
         database.transaction(lambda connection: connection.execute(row))
-    assert [event for _, event, _ in log.events] == ["database is away"]
+    assert [event for _, event, _ in log.events] == ["database is down"]
 
 
 def test_register_gets_503_after_unknown_commit_error(
@@ -160,7 +160,7 @@ LIMITS = {  # lock wait, idle in transaction, statement time and row limits
 
 def test_session_limits_apply_and_trigger_clears_stale_hashes(sql_server, log):
     url = sql_server.url("limits")
-    assert "trigger sipherd_one_password made" in create(url)
+    assert "trigger sipherd_one_password created" in create(url)
     assert create(url) == []
     add_user(url, "bob", "example.com", "example.com", "first")
     database = Database(url, log)

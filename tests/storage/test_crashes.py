@@ -192,7 +192,7 @@ def test_rejected_row_does_not_block_other_writes(mode, mariadb, make_node, make
     wait_for(lambda: node.log.count("row refused") >= 2)
     assert node.log.count("row refused") == 2
     assert "barred by the operator" in node.log
-    assert "database is away" not in node.log
+    assert "database is down" not in node.log
     assert phone.try_register("barred", cseq=2) == 500, "as often as it asks"
     mariadb.sql("DROP TRIGGER judge", name)
     assert phone.try_register("barred", cseq=3) == 200

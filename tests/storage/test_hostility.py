@@ -47,7 +47,7 @@ def test_incompatible_location_table_is_an_outage(url, sql, rows, damage, make_n
     assert node.is_registered("bob")
     wait_for(lambda: node.ctl("db_status")["databases"][0]["state"] == "down")
     answer = ask(node.folder / "var", "ul_sync", {})
-    assert "No database can be used" in answer["error"]["message"]
+    assert "No database is available" in answer["error"]["message"]
     if "RENAME" in damage:
         sql("ALTER TABLE elsewhere RENAME TO location")
     else:

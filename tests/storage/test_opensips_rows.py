@@ -156,11 +156,13 @@ def test_check_reports_differences_from_opensips(database, tmp_path):
     file.write_text(head)
     assert habits(database.url, load(file)) == [
         '7 contacts are not loaded with [storage] mode = "single-instance-no-db"',
-        "7 contacts have no domain: [storage] use_domain = false leaves it out too",
-        '7 phones register for less than 60 s and get 423: [registrar] short_expires = "raise"',
-        '3 calls are up, and end unseen: [dialog] enabled = true, db_mode = "realtime"',
-        'calls came in at udp:127.0.62.1:5060: [listen] udp = [..., "127.0.62.1:5060"]',
-        "1 users have a plain password alone: [auth] calculate_ha1 = true",
+        "7 contacts have no domain: set [storage] use_domain = false to omit it too",
+        "7 phones register for less than 60 s and would get 423: "
+        'set [registrar] short_expires = "raise"',
+        "3 established calls would not be tracked: "
+        'set [dialog] enabled = true, db_mode = "realtime"',
+        'calls came in at udp:127.0.62.1:5060: set [listen] udp = [..., "127.0.62.1:5060"]',
+        "1 users have only a plain-text password: set [auth] calculate_ha1 = true",
     ]
     file.write_text(
         f"{head}{THROUGH}\nuse_domain = false\n"
@@ -169,8 +171,8 @@ def test_check_reports_differences_from_opensips(database, tmp_path):
         '[dialog]\nenabled = true\ndb_mode = "realtime"\nprofiles = ["caller"]\nhash_size = 1024\n'
     )
     assert habits(database.url, load(file)) == [
-        "OpenSIPS has another table of dialogs: [dialog] hash_size = 4096",
-        'calls are in the profile all: [dialog] profiles_no_value = [..., "all"]',
+        "OpenSIPS uses a different dialog hash size: set [dialog] hash_size = 4096",
+        'calls are in the profile all: set [dialog] profiles_no_value = [..., "all"]',
     ]
 
 
@@ -316,7 +318,7 @@ def test_opensips_rows_are_loaded_and_left_unchanged(opensips_url, make_node):
 def test_create_adds_only_missing_tables(opensips_url):
     before = contents(opensips_url)
     assert "table dialog is missing" in check(opensips_url)
-    assert "table dialog made" in create(opensips_url)
+    assert "table dialog created" in create(opensips_url)
     assert create(opensips_url) == []
     assert check(opensips_url) == []
     assert contents(opensips_url) == before
@@ -359,13 +361,13 @@ def test_upgrade_reports_what_it_cannot_fix(mariadb, make_node):
         "narrow_and_old",
     )
     left = [
-        "column location.contact has room for 255 characters, not for 16000",
-        "column location.expires holds no numbers",
+        "column location.contact holds 255 characters but needs 16000",
+        "column location.expires is not numeric",
         "table location has version 1011, not 1013",
     ]
     missing = ["column location.kv_store is missing"]
     assert check(url) == [*missing, *left, "table uri has version None, not 2"]
-    assert upgrade(url) == ["column location.kv_store added", "table uri entered as version 2"]
+    assert upgrade(url) == ["column location.kv_store added", "table uri set to version 2"]
     assert check(url) == left
     assert upgrade(url) == []
     node = make_node(f'urls = ["{url}"]\nmode = "single-instance-sql-write-back"').start()

@@ -198,4 +198,6 @@ def test_translate_uses_dialplan_table(url, engine, make_node, make_phone):
     assert node.ctl("dp_translate", 7, "0302") == {"Output": "+49302", "ATTRIBUTES": "pstn"}
     wait_for(lambda: "row ignored table=dialplan" in node.log)
     (mistake,) = faulty_rows(url, Config())
-    assert mistake.startswith("dialplan 2 is left out: '(0' is no expression of Python")
+    assert mistake.startswith(
+        "dialplan 2 is ignored: '(0' is not a valid Python regular expression"
+    )

@@ -29,21 +29,21 @@ def main() -> None:
         _give_back(str(error))
         _fail(f"sipherd: {str(error).removesuffix('.')}.", status=error.exit_status)
     except BrokenPipeError:  # such as `| head`, which has read enough
-        _give_back("nobody reads its output")
+        _give_back("its output pipe was closed")
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
     except OSError as error:
         _give_back(str(error))
         _fail(f"sipherd: {error.filename or 'the system'}: {os.strerror(error.errno or 0)}.")
     except MemoryError:
-        _give_back("the system gives no memory")
-        _fail("sipherd: the system gives no memory.")
+        _give_back("out of memory")
+        _fail("sipherd: out of memory.")
     except KeyboardInterrupt:  # the normal way to end `health --watch`
         _give_back("it was interrupted")
         _fail(status=INTERRUPTED)
     except BaseException as error:
         _give_back(repr(error))
         if isinstance(error, SystemError) or type(error).__name__ == PANIC:
-            _fail(f"sipherd: the interpreter failed, as it does for want of memory: {error}.")
+            _fail(f"sipherd: the Python interpreter failed, probably out of memory: {error}.")
         raise
 
 

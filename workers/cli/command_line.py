@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 Work = TypeVar("Work", bound=Callable[..., int | None])
 WRONG_ARGUMENTS: Final = 2  # same exit status as argparse
 COLUMNS: Final = 78  # help width; querying the terminal needs a module that is slow to import
-GROUPS: Final = {"table": "Look after table files.", "db": "Look after databases."}
+GROUPS: Final = {"table": "Inspect shared table files.", "db": "Manage databases and users."}
 
 
 class Argument(NamedTuple):
@@ -68,9 +68,9 @@ CONFIG: Final = argument(
     type=Path,
     metavar="FILE",
     default=DEFAULT_FILE,
-    help="the configuration file, else %(default)s",
+    help="configuration file (default: %(default)s)",
 )
-USER: Final = argument("user", help="USER@DOMAIN, or USER of the first domain")
+USER: Final = argument("user", help="USER@DOMAIN, or USER in the first domain")
 
 
 class SayVersion(Action):
@@ -100,7 +100,7 @@ def run_command(words: list[str]) -> int | None:
             rest.remove("--")
         values["words"] = rest
     elif "config" in values and (files := [word for word in rest if Path(word).is_file()]):
-        print(f"sipherd: write `{parser.prog} -c {files[0]}`.", file=sys.stderr)
+        print(f"sipherd: did you mean `{parser.prog} -c {files[0]}`?", file=sys.stderr)
         return WRONG_ARGUMENTS
     elif rest:
         parser.error(f"unknown arguments: {' '.join(rest)}")
@@ -110,7 +110,7 @@ def run_command(words: list[str]) -> int | None:
 def _parser(commands: list[Command]) -> ArgumentParser:
     top = _described(ArgumentParser, "A SIP registrar and stateful proxy.", prog="sipherd")
     top.add_argument(
-        "--version", action=SayVersion, nargs=0, default=SUPPRESS, help="say which this is"
+        "--version", action=SayVersion, nargs=0, default=SUPPRESS, help="print the version and exit"
     )
     groups = {"": top.add_subparsers(title="commands", metavar="COMMAND")}
     for each in commands:
@@ -136,7 +136,7 @@ def _described(make: Callable[..., ArgumentParser], about: str, **more: Any) -> 
     parser = make(
         description=about, formatter_class=shape, add_help=False, allow_abbrev=False, **more
     )
-    parser.add_argument("--help", action="help", default=SUPPRESS, help="show this and end")
+    parser.add_argument("--help", action="help", default=SUPPRESS, help="show this help and exit")
     parser.set_defaults(parser=parser)
     return parser
 
@@ -149,19 +149,19 @@ def run(config: Path) -> None:
 
 @command("stop", CONFIG)
 def stop(config: Path) -> int:
-    """Stop the server and wait for its end. One that is frozen is killed."""
+    """Stop the server and wait for it to exit. A frozen server is killed."""
     return quick_commands.stop(config)
 
 
 @command("reload", CONFIG)
 def reload(config: Path) -> int:
-    """Have the server read configuration and policy anew; say what came of it, status 1 if none."""
+    """Reload the configuration and the policy. Exit status 1 if the reload is rejected."""
     return quick_commands.reload(config)
 
 
 @command("check", CONFIG)
 def check(config: Path) -> None:
-    """Check a configuration and its policy. Each mistake is a sentence, and exit status 1."""
+    """Check the configuration and the policy. Errors are printed, with exit status 1."""
     settings = _load(config)
     from workers.settings.policy_script import compile_script, run_script
     from workers.settings.script_lint import remarks_on, slips_of
@@ -172,7 +172,7 @@ def check(config: Path) -> None:
     slips = slips_of(code, script, file, settings, doubts=True)
     if mistakes := [*settings.streams.mistakes, *slips]:
         raise ConfigError(mistakes)
-    print(f"{config}: no mistakes.")
+    print(f"{config}: no errors.")
     if settings.tls.certificate is not None:
         from workers.settings.certificates import Certificates
 
@@ -187,27 +187,36 @@ def check(config: Path) -> None:
         print(f"{config}: {sentence}.")
     for host in settings.listen.hosts:
         if not is_here(host):
-            print(f"{config}: this machine does not have the address {host} now.")
+            print(f"{config}: the address {host} is currently not assigned to this host.")
 
 
 @command(
     "keygen",
     argument(
-        "file", nargs="?", type=Path, default="cluster.key", help="for the secret key: %(default)s"
+        "file",
+        nargs="?",
+        type=Path,
+        default="cluster.key",
+        help="secret key file (default: %(default)s)",
     ),
-    argument("--node", metavar="ID", default="ID", help="this node's id, for the line to paste"),
+    argument(
+        "--node",
+        metavar="ID",
+        default="ID",
+        help="this node's ID, used in the printed peer_keys line",
+    ),
 )
 def keygen(file: Path, node: str) -> None:
-    """Make a pair of keys for [cluster]. If FILE is there, only the public one is printed."""
+    """Generate a key pair for [cluster]. If the file exists, only print its public key."""
     from workers.clusterer import keys
     from workers.settings.cluster import read_secret_key
 
     if file.exists():
         public = keys.public_key(read_secret_key(file))
-        print(f"{file} is there already and stays.")
+        print(f"{file} already exists and was not changed.")
     else:
         public = keys.generate(file)
-        print(f"{file} holds the secret key: it stays on this node, as [cluster] key_file.")
+        print(f"{file} contains the secret key: keep it on this node, as [cluster] key_file.")
     print(f"The public key is {public}")
     print("On every other node, in [cluster]:")
     print(f'peer_keys = {{ {node} = "{public}" }}')
@@ -222,7 +231,7 @@ def keygen(file: Path, node: str) -> None:
         type=Path,
         metavar="FOLDER",
         default="converted",
-        help="for the new files: %(default)s",
+        help="output directory (default: %(default)s)",
     ),
     argument(
         *("-A", "--define"),
@@ -230,16 +239,17 @@ def keygen(file: Path, node: str) -> None:
         action="append",
         metavar="NAME[=VALUE]",
         default=[],
-        help="define a name, as Kamailio's -A does",
+        help="define a preprocessor name, like Kamailio's -A",
     ),
     argument(
         "--compare",
         metavar="PROGRAM",
-        help="write nothing: play calls to kamailio or opensips and to this server",
+        help="write no files: run test calls through kamailio or opensips and through sipherd, "
+        "and compare the results",
     ),
 )
 def convert(script: Path, folder: Path, names: list[str], compare: str | None) -> int:
-    """Make a policy and its settings of a script for OpenSIPS or Kamailio."""
+    """Convert an OpenSIPS or Kamailio script to a policy and a configuration."""
     from workers.convert.command import run as convert_script
 
     return convert_script(script, folder, names, compare)
@@ -247,13 +257,14 @@ def convert(script: Path, folder: Path, names: list[str], compare: str | None) -
 
 @command("ctl", CONFIG, words="METHOD [VALUE ...]")
 def ctl(config: Path, words: list[str]) -> int:
-    """Ask a running server; prints tables at a terminal, else JSON.
+    """Send a management command to the running server.
 
-    `help` lists the methods, `help METHOD` explains one, `help statistics` says what is counted.
-    Values stand in their order, or as key=value.
+    The result is a table on a terminal, otherwise JSON. `help` lists the methods, `help METHOD`
+    explains one, and `help statistics` describes the statistics. Give parameters by position or as
+    key=value.
     """
     if not words:
-        print("sipherd: name a method: `sipherd ctl help` lists them.", file=sys.stderr)
+        print("sipherd: missing method: `sipherd ctl help` lists the methods.", file=sys.stderr)
         return WRONG_ARGUMENTS
     return quick_commands.ctl(config, words[0], words[1:])
 
@@ -261,22 +272,26 @@ def ctl(config: Path, words: list[str]) -> int:
 @command(
     "health",
     CONFIG,
-    argument("--watch", action="store_true", help="go on, with a line per change"),
+    argument("--watch", action="store_true", help="keep running and print a line for each change"),
 )
 def health(config: Path, watch: bool) -> int:
-    """Say whether the server serves: status 0 yes, 1 no, 2 yes, but others may have more."""
+    """Check the health of the server.
+
+    Exit status 0: serving. 1: not serving. 2: serving, but not synchronised with the database or
+    the cluster. 3: unknown.
+    """
     return quick_commands.health(config, watch)
 
 
 @command("pid", CONFIG)
 def pid(config: Path) -> int:
-    """Print the process number that signals go to; status 3 if no server runs."""
+    """Print the PID of the supervisor. Exit status 3 if no server is running."""
     return quick_commands.pid(config)
 
 
 @command("db create", CONFIG)
 def db_create(config: Path) -> None:
-    """Make missing tables in each database of [storage] urls."""
+    """Create missing tables in each database of [storage] urls."""
     from workers.storage import setup
 
     _each_database(config, setup.create)
@@ -284,7 +299,7 @@ def db_create(config: Path) -> None:
 
 @command("db upgrade", CONFIG)
 def db_upgrade(config: Path) -> None:
-    """Make missing tables and columns, and enter the versions."""
+    """Add missing tables and columns, and update the table versions."""
     from workers.storage import setup
 
     _each_database(config, setup.upgrade)
@@ -292,9 +307,9 @@ def db_upgrade(config: Path) -> None:
 
 @command("db check", CONFIG)
 def db_check(config: Path) -> None:
-    """Say what each database lacks, which rows cannot be used, and what would differ from OpenSIPS.
+    """Report schema problems, invalid rows and differences from OpenSIPS' behaviour.
 
-    Exit status 1 when anything is missing or cannot be used.
+    Exit status 1 if anything is missing or invalid.
     """
     from workers.storage import setup
     from workers.storage.gateway_tables import faulty_rows
@@ -317,7 +332,7 @@ def db_check(config: Path) -> None:
 
 @command("db add-user", USER, CONFIG)
 def db_add_user(user: str, config: Path) -> None:
-    """Add a user, or change a password. It is asked for, or the first line of the input."""
+    """Add a user or change a password. The password is prompted for, or read from stdin."""
     from workers.storage import subscribers
 
     settings = _load(config)
@@ -338,7 +353,7 @@ def db_add_user(user: str, config: Path) -> None:
 
 @command("db remove-user", USER, CONFIG)
 def db_remove_user(user: str, config: Path) -> None:
-    """Remove a user, with aliases and registered phones. Exit status 1 if there is none."""
+    """Remove a user, including aliases and registrations. Exit status 1 if not found."""
     from workers.storage import subscribers
 
     settings = _load(config)
@@ -349,7 +364,7 @@ def db_remove_user(user: str, config: Path) -> None:
         for url in settings.storage.sql_urls:
             is_found |= subscribers.remove_user(url, name, domain)
         if not is_found:
-            raise SipherdError(f"there is no user {name}@{domain}")
+            raise SipherdError(f"user {name}@{domain} does not exist")
         print(f"{name}@{domain} removed.")
     finally:  # even if a later database is unreachable
         if is_found:
@@ -359,7 +374,7 @@ def db_remove_user(user: str, config: Path) -> None:
 
 @command("db users", CONFIG)
 def db_users(config: Path) -> None:
-    """List the users, one a line."""
+    """List the users, one per line."""
     from workers.storage import subscribers
 
     for user in subscribers.users(_database_with_tables(_load(config))):
@@ -380,7 +395,9 @@ def _asked_password() -> str:
     except EOFError:
         raise SipherdError("no password was given") from None
     except UnicodeError:
-        raise SipherdError("the password is not UTF-8, as phones hash it") from None
+        raise SipherdError(
+            "the password is not valid UTF-8, which phones use for the digest"
+        ) from None
     return password
 
 
@@ -389,9 +406,9 @@ def _typed_twice() -> str:
 
     while True:
         password = getpass()
-        if password and getpass("Once more: ") == password:
+        if password and getpass("Repeat password: ") == password:
             return password
-        print("That was empty, or not the same twice.", file=sys.stderr)
+        print("The passwords were empty or did not match.", file=sys.stderr)
 
 
 def _own_domains(settings: Config) -> tuple[str, ...]:
@@ -412,7 +429,7 @@ def _tell_server(config: Path, method: str, params: dict[str, str]) -> None:
 
 @command("db rows", CONFIG)
 def db_rows(config: Path) -> None:
-    """List what users, domains, addresses and gateways there are, for `db diff` on another node."""
+    """List users, domains, addresses and gateways as input for `db diff` on another node."""
     for line in _provisioned(_load(config)):
         print(line)
 
@@ -420,14 +437,17 @@ def db_rows(config: Path) -> None:
 @command(
     "db diff",
     argument(
-        "file", nargs="?", type=Path, help="what `sipherd db rows` printed there; else the input"
+        "file",
+        nargs="?",
+        type=Path,
+        help="output of `sipherd db rows` on the other node (default: stdin)",
     ),
     CONFIG,
 )
 def db_diff(file: Path | None, config: Path) -> None:
-    """Say where the database of another node differs: ssh NODE sipherd db rows | sipherd db diff.
+    """Compare the database with that of another node.
 
-    Exit status 1 when anything does.
+    Example: ssh NODE sipherd db rows | sipherd db diff. Exit status 1 if they differ.
     """
     from workers.storage import setup
 
@@ -468,9 +488,13 @@ def _each_database(config: Path, work: Callable[[str], list[str]]) -> int:
     return said
 
 
-@command("table check", argument("file", nargs="?", type=Path, help="a table file"), CONFIG)
+@command(
+    "table check",
+    argument("file", nargs="?", type=Path, help="table file (default: the location table)"),
+    CONFIG,
+)
 def table_check(file: Path | None, config: Path) -> None:
-    """Verify a table file and say what was found. Exit status 1 when something is wrong."""
+    """Verify a table file and print a summary. Exit status 1 if it has errors."""
     from proxy.shm.repair import check as check_file
     from workers.tables.location import LOCATION
 
@@ -480,7 +504,7 @@ def table_check(file: Path | None, config: Path) -> None:
     for fault in report.faults:
         print(f"{file}: {fault}")
     figures = ", ".join(f"{value} {name}" for name, value in report.figures().items())
-    verdict = "no faults" if report.ok else f"{len(report.faults)} faults"
+    verdict = "no errors" if report.ok else f"{len(report.faults)} errors"
     print(f"{file}: {verdict}; {figures}{'; in use' if report.in_use else ''}.")
     if not report.ok:
         raise SystemExit(1)

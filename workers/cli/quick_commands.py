@@ -90,7 +90,7 @@ def pid(config: Path) -> int:
     folder = runtime_dir(config)
     owner = owner_of(folder)
     if not owner:
-        print(f"sipherd: no server runs in {folder}.", file=sys.stderr)
+        print(f"sipherd: no server is running in {folder}.", file=sys.stderr)
         return ExitStatus.NOT_RUNNING
     print(owner)
     return 0

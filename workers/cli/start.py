@@ -85,7 +85,7 @@ def _open(config: Config, manager: ServiceManager) -> Resources:
 
 
 def _refusal(error: OSError) -> SipherdError:
-    what = f"{error.filename} cannot be used" if error.filename else "the system refuses"
+    what = f"{error.filename} cannot be used" if error.filename else "system error"
     return SipherdError(f"{what}: {error.strerror}.")
 
 
@@ -133,7 +133,7 @@ def give_back(reason: str, environment: Mapping[str, str] = {}) -> NoReturn:
     """Roll back a failed upgrade by executing the previous program version."""
     state = upgrade_state.read(os.environ)
     if state.before is None:
-        raise SipherdError(f"there is no program to go on: {reason}")
+        raise SipherdError(f"no previous version to roll back to: {reason}")
     os.close(int(os.environ[VARIABLE]))
     back = upgrade_state.returned(state, state, f"version {VERSION}: {reason}")
     upgrade_state.hand_over(state.before.command, back, environment)
@@ -144,5 +144,5 @@ def refuse_uncompiled(config: Config) -> None:
     if not (config.workers.pure or PURE in os.environ or is_compiled()):
         raise SipherdError(
             f"the compiled modules are missing under {sys.prefix}: build them with ./run or "
-            "`pip install -e .`, or set [workers] pure = true to run the slow sources."
+            "`pip install -e .`, or set [workers] pure = true to run as plain Python (slow)."
         )

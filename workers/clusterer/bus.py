@@ -150,8 +150,7 @@ class Bus:
         except zmq.ZMQError as error:
             self._context.destroy(linger=0)
             raise SipherdError(
-                f"[cluster] bind {url_of(bind, DATA)} and the port behind it cannot be used: "
-                f"{error.strerror}."
+                f"[cluster] cannot bind {url_of(bind, DATA)} and the next port: {error.strerror}."
             ) from None
 
     # -- sockets -----------------------------------------------------------------------------------

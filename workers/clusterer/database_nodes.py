@@ -62,7 +62,7 @@ class DatabaseNodes:
     def reload(self, order: int) -> None:
         """Handle `clusterer_reload`; the command completes when the query result arrives."""
         if not self._in_database:
-            words = "The nodes stand in the configuration file: SIGHUP takes it over"
+            words = "The nodes are defined in the configuration file: use `sipherd reload`"
             self._orders.answer(order, words)
             return
         self._waiting.append(order)
@@ -82,7 +82,7 @@ class DatabaseNodes:
             return True
         self._rows += part.rows
         if part.status != Status.ANSWERED:
-            self._finish("The database does not answer: the nodes stay as they are")
+            self._finish("The database is not responding: the node list is unchanged")
         elif not part.more:
             self._take()
         return True
@@ -99,7 +99,7 @@ class DatabaseNodes:
         self._taken = rows
         nodes, wrong = from_rows(rows)
         for sentence in wrong:
-            topology.child.log.error("node not usable", reason=sentence)
+            topology.child.log.error("invalid node row", reason=sentence)
         if topology.memory.nodes != rows:
             topology.memory.nodes = rows
             topology.memory.write()
@@ -110,7 +110,9 @@ class DatabaseNodes:
         me = topology.child.config.node.id
         for cluster in topology.clusters:
             if topology.node(cluster, me) is None:
-                topology.child.log.error("this node is not in the table", cluster=cluster, node=me)
+                topology.child.log.error(
+                    "this node is not in the clusterer table", cluster=cluster, node=me
+                )
         self._finish("")
 
     def _finish(self, failure: str) -> None:

@@ -23,5 +23,5 @@ def generate(file: Path) -> str:
         with os.fdopen(fd, "wb") as out:
             out.write(secret + b"\n")
     except OSError as error:
-        raise SipherdError(f"{file} cannot be made: {error.strerror}.") from None
+        raise SipherdError(f"{file} cannot be created: {error.strerror}.") from None
     return public.decode()

@@ -71,13 +71,13 @@ def ways(clusters: Iterable[Cluster]) -> Collection[tuple[Cluster, Link]]:
 
 def _from_row(row: list[str | None]) -> ClusterNode:
     if len(row) != COLUMNS:
-        raise ValueError("has other columns than the table clusterer")
+        raise ValueError("does not have the columns of the clusterer table")
     db_id, cluster, node = (_number(each) for each in row[:3])
     state, retries, priority = (_number(each) for each in row[4:7])
     if not (0 < cluster <= 65_535 and 0 < node <= bounds.NODE_ID):
-        raise ValueError(f"has cluster_id {cluster} and node_id {node}")
+        raise ValueError(f"has invalid cluster_id {cluster} or node_id {node}")
     if not 0 < retries <= 1_000:
-        raise ValueError(f"has no_ping_retries {retries}")
+        raise ValueError(f"has invalid no_ping_retries {retries}")
     return ClusterNode(
         cluster,
         node,

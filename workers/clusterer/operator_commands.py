@@ -150,7 +150,9 @@ class OperatorCommands:
     def _synchronize(self, table: int) -> None:
         found = [b for b in self._topology.clusters.values() if table in b.settings.shared]
         if not found:
-            raise CommandRefusal("No cluster of this node has it in its contents")
+            raise CommandRefusal(
+                "No cluster of this node replicates this data: see [cluster] contents"
+            )
         reached = [each.compare_now(self._topology.ticked_at) for each in found]
         if not any(reached):
             raise CommandRefusal("No other node can be reached")

@@ -47,7 +47,7 @@ OF_A_CLUSTER: Final = {
     "repaired": ids.CLUSTER_RECORDS_REPAIRED,
 }
 # Events by log level: error, warning and notice. All others are logged as info.
-ERRORS: Final = {"node refused"}
+ERRORS: Final = {"node rejected"}
 ALARMS: Final = {"node down", "clock leads", "changes lost", "bad frame"}
 NOTICES: Final = {"node up", "node removed", "synced", "sharing tag changed"}
 WARN_AGAIN_MS: Final = 60_000
@@ -75,7 +75,7 @@ class ClusterReport:
             self._count(number, cluster.wire.tallies, OF_A_CLUSTER)
             self._log(number, cluster)
         for address in topology.bus.take_refused():
-            self._warn(now, "connection refused", source=address)
+            self._warn(now, "cluster connection rejected", source=address)
         for node in topology.bus.take_closed():
             self._warn(now, "this node is refused", by=node)
         self._remember(now)
@@ -156,7 +156,7 @@ class ClusterReport:
         try:
             page.write(orjson.dumps(shown))
         except ShmError as error:  # too many nodes for the page; the clusterer keeps running
-            topology.child.log.error("status too long", reason=error)
+            topology.child.log.error("cluster status too large", reason=error)
 
     def _cluster(self, cluster: Cluster, now: int) -> dict[str, Any]:
         return {

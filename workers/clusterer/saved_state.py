@@ -48,7 +48,9 @@ class SavedState:
             self._replace()
         except OSError as error:
             if not self.failure:
-                self.child.log.error("cluster file not written", file=self.file, reason=error)
+                self.child.log.error(
+                    "cannot write cluster state file", file=self.file, reason=error
+                )
             self.failure = str(error)
         else:
             self.failure = ""

@@ -138,7 +138,9 @@ class TableStore:
                 if not self._reader.pass_own(key, records.changed_at):
                     self._own.add(records.changed_at)
                 return merged
-        raise LockTimeout(f"the record of {key!r} is changing too fast to take a peer's")
+        raise LockTimeout(
+            f"too many concurrent changes to the record of {key!r} to merge a peer's update"
+        )
 
     def scan(self, cursor: int, limit: int) -> tuple[list[Record], int]:
         """Return about `limit` records from `cursor` on, and the next cursor.

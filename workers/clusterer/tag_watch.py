@@ -52,7 +52,7 @@ class TagWatch:
             return AddressWatch()
         except OSError as error:
             # Neither activate nor exit: tags without an address can still be set by command.
-            self._log.error("addresses cannot be watched", reason=error)
+            self._log.error("cannot monitor local addresses", reason=error)
             return None
 
     @property
@@ -121,10 +121,10 @@ class TagWatch:
             acts = decide(tag, cluster.settings.node, here, was_here)
             self._compare(name, address, tag.holder if here and acts is None else 0, cluster)
             if acts:
-                self._log.notice("address came", address=address, tag=name)
+                self._log.notice("virtual IP acquired", address=address, tag=name)
                 cluster.activate(name, now, wall)
             elif acts is not None:
-                self._log.warning("address left", address=address, tag=name)
+                self._log.warning("virtual IP lost", address=address, tag=name)
                 cluster.step_down(name, now, wall)
 
     def _compare(self, name: str, address: Address, holder: int, cluster: Cluster) -> None:
@@ -140,13 +140,13 @@ class TagWatch:
             for name in cluster.tags.names:
                 holder = cluster.tags.get(name).holder
                 if name not in self._addresses and is_heir(cluster, holder, now):
-                    self._log.notice("tag inherited", tag=name, node=holder)
+                    self._log.notice("sharing tag taken over", tag=name, node=holder)
                     cluster.activate(name, now, wall)
 
     def _let_go(self, name: str, here: bool) -> None:
         tag = name.encode()
         if not here and self._page.acts(tag):
-            self._log.warning("address left", address=self._addresses[name], tag=name)
+            self._log.warning("virtual IP lost", address=self._addresses[name], tag=name)
             self._page.set_tag(tag, self._page.epoch(tag), False)
 
     def publish(self) -> bool:

@@ -67,7 +67,7 @@ class Topology:
         self.bus.set_peers(urls, self.keys)
         if not self.child.config.cluster.insecure:
             for node in sorted(set(urls) - set(self.keys)):
-                self.child.log.error("node without a key", node=node)
+                self.child.log.error("no public key for node", node=node)
         self.wake()
 
     def peers(self, cluster: int) -> list[ClusterNode]:

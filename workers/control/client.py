@@ -60,15 +60,17 @@ def ask(
     except (TimeoutError, BlockingIOError):
         raise NoAnswer(_silence(folder, timeout_s)) from None
     except PermissionError:
-        raise NotAllowed(f"{path} is another user's: ask as root, or as that user.") from None
+        raise NotAllowed(
+            f"{path} belongs to another user: run this command as root or as that user."
+        ) from None
     except OSError as error:
         raise NotRunning(
-            f"no server answers at {path}: {error.strerror}. "
-            "Start it, or name its configuration with -c."
+            f"cannot connect to the server at {path}: {error.strerror}. Start it, or specify its "
+            "configuration with -c."
         ) from None
     # for example, the server ran out of memory; its log has the reason
     if not line.endswith(b"\n"):
-        raise SipherdError("the server ended the connection without a whole answer.")
+        raise SipherdError("the server closed the connection before the response was complete.")
     answer: dict[str, Any] = json.loads(line)
     return answer
 
@@ -113,8 +115,8 @@ def _is_frozen(folder: Path) -> bool:
 
 def _silence(folder: Path, timeout_s: float) -> str:
     if _is_frozen(folder):
-        return "the server is frozen: no process of it gives a sign of life."
-    return f"no answer within {timeout_s:.0f} s."
+        return "the server is frozen: no process is sending heartbeats."
+    return f"no response within {timeout_s:.0f} s."
 
 
 def _connect(folder: Path, until: float) -> socket.socket:

@@ -31,36 +31,36 @@ from workers.control.commands.command import text
 CANCELLED: Final = 487
 COMMANDS: Final = b"b2b_"  # prefix of the commands that originate calls; a user would have a domain
 OF_A_REFUSER: Final = {
-    PHONE: "the phone called says {said}",
-    NO_ANSWER: "nobody answered",
+    PHONE: "the callee responded {said}",
+    NO_ANSWER: "no answer",
     NO_PHONE: "not reached: no phone is registered",
-    NO_GATEWAY: "refused here: no gateway was up and had room",
-    PASSWORD: "refused here: wrong password",
-    OTHER_USER: "refused here: the address is another user's",
-    DATABASE: "refused here: no database could tell who it was",
-    OVERLOAD: "refused here: the server had too much to do",
-    MEDIA: "refused here: no media engine took the call",
-    REQUEST: "refused here: {said}, as the request breaks a rule of SIP",
-    FAULT: "refused here: the policy has an error, see the log",
-    POLICY: "refused here: {said}",
-    LIMIT + PARKED: "refused here: somebody else waits there",
+    NO_GATEWAY: "rejected locally: no gateway was up with free capacity",
+    PASSWORD: "rejected locally: wrong password",
+    OTHER_USER: "rejected locally: the address belongs to another user",
+    DATABASE: "rejected locally: no database was available for authentication",
+    OVERLOAD: "rejected locally: the server was overloaded",
+    MEDIA: "rejected locally: no media relay accepted the call",
+    REQUEST: "rejected locally as an invalid request: {said}",
+    FAULT: "rejected locally: error in the policy, see the log",
+    POLICY: "rejected locally: {said}",
+    LIMIT + PARKED: "rejected locally: the parking slot is occupied",
 }
 OF_A_NAMED: Final = {
-    GATEWAY: "gateway {name} refused: {said}",
-    SERVER: "{name} refused: {said}",
-    LIMIT: 'refused here: the limit "{name}" was reached',
-    PIPE: 'refused here: too many at a time for the pipe "{name}"',
+    GATEWAY: "rejected by gateway {name}: {said}",
+    SERVER: "rejected by {name}: {said}",
+    LIMIT: 'rejected locally: the limit "{name}" was reached',
+    PIPE: 'rejected locally: the rate limit of pipe "{name}" was exceeded',
 }
 PLAIN: Final = {
     EventKind.REGISTERED: "registered from {source}{agent}",
     EventKind.MOVED: "moved to {source}{agent}",
     EventKind.UNREGISTERED: "unregistered from {source}{agent}",
-    EventKind.EXPIRED: "registration ran out, last at {source}{agent}",
-    EventKind.BANNED: "banned for {lasting}: it sent too much",
+    EventKind.EXPIRED: "registration expired, last at {source}{agent}",
+    EventKind.BANNED: "banned for {lasting}: too many requests",
     EventKind.GATEWAY_DOWN: "this gateway is down{agent}",
     EventKind.GATEWAY_UP: "this gateway is up again",
-    EventKind.NODE_LOST: "out of reach for node {node}",
-    EventKind.NODE_BACK: "in reach of node {node} again",
+    EventKind.NODE_LOST: "unreachable from node {node}",
+    EventKind.NODE_BACK: "reachable from node {node} again",
 }
 
 
@@ -121,7 +121,7 @@ def _of_call(event: Event, about: bytes, words: Words) -> str:
         told += f", transferred by {words.name(event.transferred_by)}"
     if event.code != 200:
         return f"{told}: {refusal(event, words)}"
-    by = f", by {words.name(event.gateways.rpartition(b' ')[2])}" if event.gateways else ""
+    by = f", via {words.name(event.gateways.rpartition(b' ')[2])}" if event.gateways else ""
     return f"{told}, talked for {lasting(event.seconds)}{by}"
 
 
@@ -129,7 +129,7 @@ def refusal(event: Event, words: Words = WORDS) -> str:
     """Describe which party or check rejected a request, and with what response."""
     said = f'{event.code} "{words.said(event.phrase)}"' if event.phrase else str(event.code)
     if not event.refuser:
-        return "the caller gave up" if event.code == CANCELLED else f"ended with {said}"
+        return "the caller cancelled" if event.code == CANCELLED else f"ended with {said}"
     if event.refuser in OF_A_REFUSER:
         return OF_A_REFUSER[event.refuser].format(said=said)
     for kind, told in OF_A_NAMED.items():
@@ -137,7 +137,7 @@ def refusal(event: Event, words: Words = WORDS) -> str:
             name = event.refuser[len(kind) :]
             shown = words.name(name) if kind == GATEWAY else words.said(name)
             return told.format(name=shown, said=said)
-    return f"refused by {words.said(event.refuser)}: {said}"
+    return f"rejected ({words.said(event.refuser)}): {said}"
 
 
 def lasting(seconds: int) -> str:

@@ -40,7 +40,7 @@ class Forks:
                 if pid == 0:
                     self._work(work, answer)
                 if await _end_of(pid):
-                    raise ChildProcessError("its process has died")
+                    raise ChildProcessError("the process that ran the command crashed")
                 size = os.fstat(answer).st_size
                 return mmap(answer, size, prot=PROT_READ) if size else b""
             finally:

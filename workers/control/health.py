@@ -37,7 +37,7 @@ LOOKS: Final = 15
 LOOK_S: Final = 0.02
 PATIENCE_S: Final = 1.0
 WATCH_S: Final = 0.05  # polling interval when watching for a status change
-STARTS: Final = "the server starts"
+STARTS: Final = "the server is starting"
 RUNNABLE: Final = b"R"  # states of a process, as in proc(5)
 STOPPED: Final = b"T"
 
@@ -96,7 +96,9 @@ def look(folder: Path) -> Health:
     until = time.monotonic() + PATIENCE_S
     try:
         if not is_in_use(folder):
-            return Health(HealthStatus.NOT_SERVING, f"not serving: no server runs in {folder}")
+            return Health(
+                HealthStatus.NOT_SERVING, f"not serving: no server is running in {folder}"
+            )
         for _ in range(LOOKS):
             found = _look_once(folder)
             if found.status is not HealthStatus.NOT_SERVING or time.monotonic() >= until:
@@ -104,7 +106,7 @@ def look(folder: Path) -> Health:
             time.sleep(LOOK_S)
         return found
     except PermissionError:
-        why = f"{folder} is another user's: ask as root, or as the server's user"
+        why = f"{folder} belongs to another user: run this command as root or as the server's user"
         return Health(HealthStatus.UNKNOWN, why)
 
 
@@ -181,19 +183,19 @@ def _pages_in(folder: Path) -> Pages:
 def not_serving(pages: Pages, now_ms: int) -> str:
     """Return the reason why the node cannot serve SIP traffic, or "" if it can."""
     if pages.places.stopping:
-        return "the server stops"
+        return "the server is stopping"
     silences = _silences(pages, now_ms)
     if not silences:
         return STARTS
     if frozen_ms := _frozen_ms(pages, now_ms):
-        return f"no process gives a sign of life for {frozen_ms / 1_000:.1f} s"
+        return f"no heartbeat from any process for {frozen_ms / 1_000:.1f} s"
     place, longest = max(silences.items(), key=lambda each: each[1])
     if longest >= HANGS_MS:
         role = pages.slots.row(FIRST_WORKER_ROW + place).role
-        return f"{role} gives no sign of life for {longest / 1_000:.1f} s"
+        return f"no heartbeat from {role} for {longest / 1_000:.1f} s"
     supervisor = pages.slots.row(0)
     if _has_beaten(supervisor) and now_ms - supervisor.heartbeat >= ALONE_MS:
-        return "the supervisor is frozen: nobody replaces what dies"
+        return "the supervisor is frozen, so crashed processes are not restarted"
     return not_loaded(pages)
 
 
@@ -203,7 +205,11 @@ def not_loaded(pages: Pages) -> str:
         return ""
     storage = _read(pages.storage)
     away = storage and all(each["state"] == "down" for each in storage["databases"])
-    return "" if away or storage.get("loaded") else "the rows of the database are not loaded yet"
+    return (
+        ""
+        if away or storage.get("loaded")
+        else "the data has not been loaded from the database yet"
+    )
 
 
 def _frozen_ms(pages: Pages, now_ms: int) -> int:
@@ -244,21 +250,21 @@ def _has_beaten(row: ProcessRow) -> bool:
 def not_synced(pages: Pages, wall_ms: int) -> str:
     """Return the reason why this node may be missing data, or "" if it is in sync."""
     if _has(pages, "storage") and _read(pages.storage).get("away"):
-        return "no database answers"
+        return "no database is reachable"
     if pages.cluster_status is None:
         return ""
     known = _read(pages.cluster_status)
     if not known:
-        return "it has yet to look for the other nodes"
+        return "the other nodes have not been contacted yet"
     if wall_ms - known["at"] > MUTE_MS:
-        return f"nothing is heard of other nodes for {(wall_ms - known['at']) / 1_000:.0f} s"
+        return f"no cluster status update for {(wall_ms - known['at']) / 1_000:.0f} s"
     reasons = (_apart(each["status"], each.get("tags", ())) for each in known["clusters"])
     return next(filter(None, reasons), "")
 
 
 def _apart(cluster: dict[str, Any], tags: Iterable[dict[str, Any]]) -> str:
     if not cluster["enabled"]:
-        return "an operator has taken this node out of the cluster"
+        return "an operator has disabled this node in the cluster"
     if not cluster["synced"]:
         return str(cluster["why"]).removeprefix("not synced: ")
     for peer in cluster["peers"]:
@@ -266,8 +272,8 @@ def _apart(cluster: dict[str, Any], tags: Iterable[dict[str, Any]]) -> str:
         if not peer["next_hop"] and (heard is None or heard < LEFT_MS):
             since = "" if heard is None else f" for {heard / 1_000:.0f} s"
             ours = ", ".join(tag["Tag"] for tag in tags if tag["State"] == "active")
-            twice = f", and may act for {ours} as this one does" if ours else ""
-            return f"node {peer['node_id']} is out of reach{since}{twice}"
+            twice = f", and {ours} may be active on both nodes (split brain)" if ours else ""
+            return f"node {peer['node_id']} is unreachable{since}{twice}"
     return ""
 
 

@@ -62,7 +62,7 @@ FIELDS: Final = 20
 class HttpCommands(HttpEndpoint):
     """The HTTP endpoint for management commands and the status page."""
 
-    events = ("commands are served", "commands not served")
+    events = ("management interface listening", "management interface cannot listen")
     most = 64
     answer_s = 60.0
 
@@ -104,7 +104,10 @@ class HttpCommands(HttpEndpoint):
         if method != b"POST" or not changes:
             raise HttpRefusal(HTTPStatus.METHOD_NOT_ALLOWED, Allow="GET")
         if not host or headers.get(b"origin", b"").partition(b"://")[2] != host:
-            raise HttpRefusal(HTTPStatus.FORBIDDEN, "Only this server's own page has buttons.")
+            raise HttpRefusal(
+                HTTPStatus.FORBIDDEN,
+                "Changes are accepted only from this server's own status page.",
+            )
 
     async def answer(self, path: bytes, body: bytes, method: bytes = b"POST") -> HttpReply:
         """Return the status page or a command's result. A JSON-RPC notification gets 202."""
@@ -112,11 +115,11 @@ class HttpCommands(HttpEndpoint):
             try:
                 said = parse_qsl(body.decode("utf-8", "replace"), True, max_num_fields=FIELDS)
             except ValueError:
-                raise HttpRefusal(HTTPStatus.BAD_REQUEST, "These are too many fields.") from None
+                raise HttpRefusal(HTTPStatus.BAD_REQUEST, "Too many form fields.") from None
             try:
                 return await self._page(dict(said), method not in GET)
             except (OSError, TimeoutError) as error:
-                reason = f"There is no page now: {str(error) or 'it took too long'}."
+                reason = f"The status page is unavailable: {str(error) or 'timed out'}."
                 raise HttpRefusal(HTTPStatus.INTERNAL_SERVER_ERROR, reason) from None
         if not body.strip():
             raise HttpRefusal(HTTPStatus.BAD_REQUEST)

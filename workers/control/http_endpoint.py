@@ -116,7 +116,9 @@ def check_host(host: bytes, own: Iterable[str]) -> None:
         try:
             ipaddress.ip_address(name)
         except ValueError:
-            reason = "Ask by the server's address, its host name or a name of [node] domains."
+            reason = (
+                "Use the server's IP address, its host name or one of [node] domains in the URL."
+            )
             raise HttpRefusal(HTTPStatus.MISDIRECTED_REQUEST, reason) from None
 
 

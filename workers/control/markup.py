@@ -141,7 +141,7 @@ def curves(samples: Sequence[Sample], now: int) -> str:
     for name, at, kind in KINDS:
         values = [each[at] for each in fresh]
         most, last = max(values), values[-1]
-        number, told = (sum(values), "in 24 hours") if kind else (last, f"now, at most {most:,}")
+        number, told = (sum(values), "in 24 hours") if kind else (last, f"now, peak {most:,}")
         told = f"<figcaption>{name} <b>{number:,}</b> {told}</figcaption>"
         path = path_of([(each[0] - now + DAY_S, each[at]) for each in fresh], most)
         drawn.append(

@@ -67,35 +67,68 @@ NOT_IN_A_NAME: Final = re.compile(r"[^a-zA-Z0-9_]")
 
 # Metrics for one database of `db_status`, one cluster of `cluster_status` and one peer.
 DATABASE: Final[tuple[Column, ...]] = (
-    ("up", "Whether the database answers.", lambda row: row["state"] == "up"),
-    ("in_use", "Whether the database is written to.", lambda row: row["in_use"]),
-    ("current", "Whether everything is written there.", lambda row: row["current"]),
-    ("pending", "Records that are yet to be written.", lambda row: row["pending"]),
+    ("up", "1 if the database is reachable.", lambda row: row["state"] == "up"),
+    ("in_use", "1 if the database is being written to.", lambda row: row["in_use"]),
+    ("current", "1 if all changes have been written to the database.", lambda row: row["current"]),
+    ("pending", "Records waiting to be written to the database.", lambda row: row["pending"]),
 )
 CLUSTER: Final[tuple[Column, ...]] = (
-    ("synced", "Whether this node has everything.", lambda row: row["synced"]),
-    ("records", "Records that the cluster keeps equal.", lambda row: row["records"]),
-    ("tombstones", "Removed records that are remembered.", lambda row: row["tombstones"]),
+    ("synced", "1 if this node is synchronised with the cluster.", lambda row: row["synced"]),
+    ("records", "Replicated records.", lambda row: row["records"]),
+    (
+        "tombstones",
+        "Tombstones: deleted records that are kept for replication.",
+        lambda row: row["tombstones"],
+    ),
 )
 PEER: Final[tuple[Column, ...]] = (
-    ("up", "Whether there is a way to the node.", lambda row: bool(row["next_hop"])),
-    ("lag_seconds", "Since when it acknowledges nothing.", lambda row: row["lag_ms"] / 1_000),
-    ("unsent", "Changes it has not acknowledged.", lambda row: row["it_is_behind"]),
-    ("unseen", "Its changes that are not taken yet.", lambda row: row["behind"]),
-    ("clock_offset_seconds", "Its clock less ours.", lambda row: _seconds(row["clock_offset_ms"])),
-    ("heard_seconds_ago", "Since its last beat.", lambda row: _seconds(row["heard_ms_ago"])),
+    (
+        "up",
+        "1 if the peer is reachable, directly or through another node.",
+        lambda row: bool(row["next_hop"]),
+    ),
+    (
+        "lag_seconds",
+        "Time for which the peer has not acknowledged pending changes.",
+        lambda row: row["lag_ms"] / 1_000,
+    ),
+    ("unsent", "Changes that the peer has not acknowledged.", lambda row: row["it_is_behind"]),
+    (
+        "unseen",
+        "Changes of the peer that this node has not applied yet.",
+        lambda row: row["behind"],
+    ),
+    (
+        "clock_offset_seconds",
+        "The peer's clock minus the local clock.",
+        lambda row: _seconds(row["clock_offset_ms"]),
+    ),
+    (
+        "heard_seconds_ago",
+        "Time since the peer's last heartbeat.",
+        lambda row: _seconds(row["heard_ms_ago"]),
+    ),
 )
 
 
 Test = Callable[[int], bool]
 
 COUNTS: Final = {
-    "attempts": (TRIED, "Calls that were sent to a gateway."),
-    "answered": (ANSWERED, "Those that were answered: with attempts, the answer-seizure ratio."),
-    "rang": (RANG, "Those that rang or were answered."),
-    "unheard": (UNHEARD, "Requests that got no answer of any kind."),
-    "refused_full": (FULL, "Calls it did not get because it had as many as it takes."),
-    "refused_too_fast": (TOO_FAST, "Calls it did not get because it had as many in that second."),
+    "attempts": (TRIED, "Calls sent to the gateway."),
+    "answered": (
+        ANSWERED,
+        "Calls that the gateway answered. Divide by attempts for the answer-seizure ratio (ASR).",
+    ),
+    "rang": (RANG, "Calls to the gateway that rang or were answered."),
+    "unheard": (UNHEARD, "Requests to the gateway that timed out without any response."),
+    "refused_full": (
+        FULL,
+        "Calls that skipped the gateway because it was at its concurrent call limit.",
+    ),
+    "refused_too_fast": (
+        TOO_FAST,
+        "Calls that skipped the gateway because it was at its CPS limit.",
+    ),
 }
 
 
@@ -115,10 +148,16 @@ class GatewayMetrics:
             for entry in entries(self._source.groups)
             if (row := self._table.find(entry.name.encode())) >= 0
         }
-        yield self._gauge("up", "Whether a gateway answers.", rows, lambda row: not self._down(row))
-        yield self._gauge("enabled", "Whether its operator wants it used.", rows, self._enabled)
+        yield self._gauge(
+            "up", "1 if the gateway is responding.", rows, lambda row: not self._down(row)
+        )
+        yield self._gauge(
+            "enabled", "1 if the gateway is administratively enabled.", rows, self._enabled
+        )
         calls = GaugeMetricFamily(
-            "sipherd_gateway_calls", "Calls that a gateway has, of all nodes.", labels=["gateway"]
+            "sipherd_gateway_calls",
+            "Concurrent calls on the gateway, across all nodes.",
+            labels=["gateway"],
         )
         profiles = self._child.tables.profiles
         for name in rows:
@@ -149,7 +188,7 @@ class GatewayMetrics:
     def _capacities(self, rows: dict[str, int]) -> Metric:
         """Return the call limits of gateways that have one, including `lb_resize` changes."""
         family = GaugeMetricFamily(
-            "sipherd_gateway_capacity", "Calls that a gateway takes.", labels=["gateway"]
+            "sipherd_gateway_capacity", "Concurrent call limit of the gateway.", labels=["gateway"]
         )
         for entry in entries(self._source.groups):
             if entry.calls and entry.name in rows:
@@ -160,7 +199,8 @@ class GatewayMetrics:
     def _delays(self, rows: dict[str, int]) -> Metric:
         family = CounterMetricFamily(
             "sipherd_gateway_post_dial_delay_seconds",
-            "From the INVITE to the first ringing, summed: divide by rang.",
+            "Total time from INVITE to first ringing. Divide by sipherd_gateway_rang_total for "
+            "the average.",
             labels=["gateway"],
         )
         for name, row in rows.items():
@@ -169,7 +209,9 @@ class GatewayMetrics:
 
     def _failures(self, rows: dict[str, int]) -> Metric:
         family = CounterMetricFamily(
-            "sipherd_gateway_failures", "Calls that failed, by code.", labels=["gateway", "code"]
+            "sipherd_gateway_failures",
+            "Failed calls to the gateway, by status code.",
+            labels=["gateway", "code"],
         )
         for name, row in rows.items():
             for code, count in sorted(self._table.codes(row).items()):
@@ -194,7 +236,7 @@ def messages(slots: ProcessTable) -> Iterator[Metric]:
     ):
         requests = CounterMetricFamily(
             f"sipherd_requests_{way}",
-            f"Requests {way}, by method, each time they were.",
+            f"Requests {way}, by method, including retransmissions.",
             labels=["method"],
         )
         for place, method in enumerate(measures.METHODS):
@@ -202,7 +244,7 @@ def messages(slots: ProcessTable) -> Iterator[Metric]:
         yield requests
         responses = CounterMetricFamily(
             f"sipherd_responses_{way}",
-            f"Responses {way}, by status code, each time they were.",
+            f"Responses {way}, by status code, including retransmissions.",
             labels=["code"],
         )
         for place in range(measures.CODES):
@@ -216,13 +258,13 @@ def times(slots: ProcessTable) -> Iterator[Metric]:
     """Yield histograms of queue delay and of total message processing time."""
     waited = HistogramMetricFamily(
         "sipherd_queue_delay_seconds",
-        "From when the kernel had a message until a worker read it.",
+        "Time from the kernel receiving a message to a worker reading it.",
     )
     waited.add_metric([], *_histogram(slots, measures.WAITED))
     yield waited
     taken = HistogramMetricFamily(
         "sipherd_message_seconds",
-        "From when the kernel had a message until what was decided about it was sent.",
+        "Time from the kernel receiving a message to the worker sending the resulting messages.",
         labels=["kind"],
     )
     for place, kind in enumerate(measures.CLASSES):
@@ -253,7 +295,7 @@ def drops(listeners: Iterable[Endpoint]) -> Metric:
                 dropped[names[name]] += count
     family = CounterMetricFamily(
         "sipherd_listener_drops",
-        "Datagrams the kernel has dropped, by the address they were sent to.",
+        "Datagrams dropped by the kernel, by listening address.",
         labels=["listener"],
     )
     for listener, count in dropped.items():
@@ -302,7 +344,7 @@ class NodeMetrics(Collector):
         yield from self._databases()
         yield from self._clusters()
         build = {"version": VERSION, "python": platform.python_version()}
-        yield _gauge("build_info", "Which program this is.", [(build, 1)])
+        yield _gauge("build_info", "Versions of sipherd and Python.", [(build, 1)])
 
     def describe(self) -> Iterable[Metric]:
         """Return no descriptions, so that registering the collector does not run a collection."""
@@ -318,37 +360,41 @@ class NodeMetrics(Collector):
         """Yield the result of `sipherd health` as gauges."""
         status = judge_now(pages_of(self._child.tables)).status
         serves = status is not HealthStatus.NOT_SERVING
-        yield _gauge("serving", "Whether phones are to be sent to this node.", [({}, serves)])
+        yield _gauge("serving", "1 if this node is ready for SIP traffic.", [({}, serves)])
         synced = status is HealthStatus.SERVING
-        yield _gauge("synchronised", "Whether it serves and has everything.", [({}, synced)])
+        yield _gauge(
+            "synchronised",
+            "1 if this node is serving and synchronised with its databases and peers.",
+            [({}, synced)],
+        )
 
     def _processes(self) -> Iterator[Metric]:
         board = self._child.board
         rows = [({"process": row.role}, row) for row in self._child.tables.slots.live()]
         yield _gauge(
             "process_starts",
-            "How often a process in this place was started; above 1 it was replaced.",
+            "Number of starts of the process; above 1, it has been restarted.",
             [(label, row.starts) for label, row in rows],
         )
         yield _gauge(
             "process_started_at_seconds",
-            "When the process was started, in Unix time.",
+            "Start time of the process, in Unix time.",
             [(label, row.started_at) for label, row in rows],
         )
         memory = [(label, private_memory(row.pid)) for label, row in rows]
         for name, what, size in (
-            ("memory_bytes", "Memory that a process has for itself.", "real_used_size"),
-            ("memory_capacity_bytes", "What it may have of that.", "total_size"),
+            ("memory_bytes", "Private memory of the process.", "real_used_size"),
+            ("memory_capacity_bytes", "Private memory limit of the process.", "total_size"),
         ):
             samples = [(label, sizes[size]) for label, sizes in memory if sizes]
             yield _gauge(f"process_{name}", what, samples)
         yield _gauge(
             "process_edition",
-            "The edition of the configuration that a process serves by.",
+            "Configuration revision that the process is using.",
             [(label, board.active(row.row)) for label, row in rows],
         )
         holds = board.holds
-        yield _gauge("configuration_edition", "The edition that holds.", [({}, holds)])
+        yield _gauge("configuration_edition", "Current configuration revision.", [({}, holds)])
 
     def _workers(self) -> Iterator[Metric]:
         """Yield the number of workers and of calls still draining, per worker generation."""
@@ -358,8 +404,12 @@ class NodeMetrics(Collector):
         for place in places.at_work():
             calls[places.generation(place)] += places.live(place)
         for name, what, found in (
-            ("workers", "Workers of a generation that serve calls, all or some.", generations),
-            ("draining_calls", "What its workers have under way, once they drain.", calls),
+            ("workers", "Active workers, by generation.", generations),
+            (
+                "draining_calls",
+                "Calls still in progress on draining workers, by generation.",
+                calls,
+            ),
         ):
             yield _gauge(
                 name, what, [({"generation": str(each)}, value) for each, value in found.items()]
@@ -375,7 +425,7 @@ class NodeMetrics(Collector):
             name = key.partition(b"\0")[0]
             sizes[name] = sizes.get(name, 0) + own + others
         samples = [({"profile": name.decode()}, size) for name, size in sizes.items()]
-        yield _gauge("profile_dialogs", "Calls in a profile, with any value.", samples)
+        yield _gauge("profile_dialogs", "Dialogs in the profile, across all values.", samples)
 
     def _databases(self) -> Iterator[Metric]:
         text = self._child.tables.storage.read()
@@ -391,7 +441,11 @@ class NodeMetrics(Collector):
             return
         known = orjson.loads(text)
         age = max(0.0, time.time() - known["at"] / 1_000)
-        yield _gauge("cluster_report_age_seconds", "Since the clusterer said this.", [({}, age)])
+        yield _gauge(
+            "cluster_report_age_seconds",
+            "Time since the clusterer process last updated its status.",
+            [({}, age)],
+        )
         rows = [
             ({"cluster": str(each["status"]["cluster_id"])}, each["status"])
             for each in known["clusters"]
@@ -442,7 +496,7 @@ class MetricsEndpoint(HttpEndpoint):
     metrics are cached for one second, measured by `clock`, so frequent scrapes are cheap.
     """
 
-    events = ("metrics are served", "metrics not served")
+    events = ("metrics endpoint listening", "metrics endpoint cannot listen")
     most = 16
     answer_s = 5.0
 
@@ -465,7 +519,9 @@ class MetricsEndpoint(HttpEndpoint):
     def check(self, request: h11.Request) -> None:
         """Accept only read requests for the metrics and health paths."""
         if request.method not in READING.get(path_of(request), ()):
-            raise HttpRefusal(HTTPStatus.NOT_FOUND, "There are /metrics and /health here, by GET.")
+            raise HttpRefusal(
+                HTTPStatus.NOT_FOUND, "Only GET /metrics and GET /health are available here."
+            )
         if path_of(request) == METRICS:
             host = dict(request.headers).get(b"host", b"")
             check_host(host, own_names(self._child.config))
@@ -482,6 +538,8 @@ class MetricsEndpoint(HttpEndpoint):
                 self._rendered = bytes(await self._ask(self._metrics.text))
             except (OSError, TimeoutError) as error:
                 self._log.error("metrics failed", error=repr(error))
-                return HttpReply(HTTPStatus.INTERNAL_SERVER_ERROR, b"The log says what is wrong.\n")
+                return HttpReply(
+                    HTTPStatus.INTERNAL_SERVER_ERROR, b"Internal error: see the log.\n"
+                )
             self._rendered_at = self._clock()
         return HttpReply(HTTPStatus.OK, self._rendered, CONTENT_TYPE)

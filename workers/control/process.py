@@ -66,7 +66,7 @@ async def _serve(child: Child) -> None:
             child.beat()
 
         loop.add_reader(bell.fileno(), look)
-        child.log.debug("control is up")
+        child.log.debug("control process started")
         while not stop.is_set():
             child.beat()
             endpoint.connections.listen(listener)
@@ -168,7 +168,7 @@ class ControlEndpoint:
         try:
             return await self.forks.ask(partial(self._answer, line))
         except (OSError, TimeoutError) as error:
-            reason = str(error) or "it has taken too long"
+            reason = str(error) or "timed out"
             self._log.error("command failed", asked=line[:SHOWN_BYTES], error=reason)
             return _line(_error(_id_in(line), INTERNAL_ERROR, f"Internal error: {reason}"))
 
@@ -190,19 +190,21 @@ class ControlEndpoint:
         try:
             request = orjson.loads(line)
         except orjson.JSONDecodeError as error:  # also raised when out of memory
-            self._log.warning("request unreadable", reason=str(error))
+            self._log.warning("invalid JSON-RPC request", reason=str(error))
             return _line(_error(None, PARSE_ERROR, "Parse error"))
         if not isinstance(request, list):
             return self._answer_one(request)
         if not request:
             return _line(_error(None, INVALID_REQUEST, "Invalid Request"))
         if len(request) > BATCH:
-            return _line(_error(None, INVALID_REQUEST, f"More than {BATCH} requests at once"))
+            return _line(_error(None, INVALID_REQUEST, f"More than {BATCH} requests in one batch"))
         answers: list[bytes] = []
         size = 0
         for each in request:
             if size > ANSWER_BYTES:
-                return _line(_error(None, SERVER_ERROR, "Answer too long: ask one by one"))
+                return _line(
+                    _error(None, SERVER_ERROR, "Response too long: send the requests separately")
+                )
             if given := self._answer_one(each):
                 answers.append(given.rstrip())
                 size += len(given)

@@ -24,21 +24,24 @@ def reload(folder: Path, patience_s: float = PATIENCE_S) -> ReloadOutcome:
     try:
         pid = owner_of(folder)
         if not pid:
-            raise NotRunning(f"no server runs in {folder}")
+            raise NotRunning(f"no server is running in {folder}")
         page = Page.over(Arena.join(str(folder / RELOADS)))
         before = ReloadOutcome.read(page)
         os.kill(pid, signal.SIGHUP)
     except PermissionError:
-        raise NotAllowed(f"{folder} is another user's: ask as root, or as that user") from None
+        raise NotAllowed(
+            f"{folder} belongs to another user: run this command as root or as that user"
+        ) from None
     except ShmError:  # the server is an older version without this page
         raise SipherdError(
-            f"the running server does not say what comes of it: `kill -HUP {pid}`, and see its log"
+            f"the running server is too old to report reload results: use `kill -HUP {pid}` and "
+            "check its log"
         ) from None
     until = time.monotonic() + patience_s
     while (outcome := ReloadOutcome.read(page)).ended <= before.begun:
         if not is_in_use(folder):
-            raise NotRunning("the server has ended")
+            raise NotRunning("the server has exited")
         if time.monotonic() >= until:
-            raise NoAnswer(f"the server has not answered for {patience_s:.0f} s: see its log")
+            raise NoAnswer(f"the server has not responded for {patience_s:.0f} s: check its log")
         time.sleep(LOOK_S)
     return outcome

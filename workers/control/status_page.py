@@ -42,6 +42,7 @@ PHONES: Final = 500
 GATEWAYS: Final = 100
 # CSS class by phone state; any other state is "bad"
 DOTS: Final = {THERE: "good", ASLEEP: "wait", AWAY: "dim"}
+LABELS: Final = {THERE: "online", ASLEEP: "reachable by push", AWAY: "offline"}
 
 
 class Page:
@@ -112,7 +113,7 @@ class Page:
             elif each["enabled"] and name in self._refusals:
                 troubles.append(f"gateway {name} {self._refusals[name]}")
         if not troubles:
-            return "<h1>All is well.</h1>"
+            return "<h1>No problems detected.</h1>"
         first, *others = (shown(each[:1].upper() + each[1:]) for each in troubles)
         return f"<h1 class=bad>{first}.{''.join(f' <small>{one}.</small>' for one in others)}</h1>"
 
@@ -122,7 +123,7 @@ class Page:
         samples = samples_in(self._child.config.node.runtime_dir / DAY)
         return "\n".join(
             (
-                markup.events("Failed lately", self._failures()),
+                markup.events("Recent failures", self._failures()),
                 markup.curves(samples, self._now),
                 self._gateways(gateways),
                 self._limits(),
@@ -141,7 +142,7 @@ class Page:
             cause = (event.kind, event.code, event.refuser, event.phrase, who)
             causes.setdefault(cause, []).append(event)
         for first, *others in islice(causes.values(), FAILURES):
-            more = f" <span class=dim>({len(others)} more like it)</span>" if others else ""
+            more = f" <span class=dim>({len(others)} more similar)</span>" if others else ""
             time_of, said, is_bad = self._event(first, b"")
             yield time_of, said + more, is_bad
 
@@ -157,11 +158,11 @@ class Page:
         rows = []
         for each in sorted(gateways, key=lambda each: self._state(each) == "up")[:GATEWAYS]:
             name, state = each["name"], self._state(each)
-            calls = f"{each['calls']} of {each['most_calls'] or 'any'}"
+            calls = f"{each['calls']} of {each['most_calls'] or 'unlimited'}"
             ratio = f"{100 * each['answered'] // each['tried']} %" if each["tried"] else ""
             button = ""
             if self._changes:
-                label, to = ("Switch off", "0") if each["enabled"] else ("Switch on", "1")
+                label, to = ("Disable", "0") if each["enabled"] else ("Enable", "1")
                 # disabling asks for confirmation first
                 method = "get" if each["enabled"] else "post"
                 button = markup.form(label, method, gateway=name, to=to)
@@ -172,10 +173,10 @@ class Page:
 
     def _state(self, gateway: dict[str, Any]) -> str:
         if not gateway["enabled"]:
-            return "off"
+            return "disabled"
         if not gateway["up"]:
             return "down"
-        return "refuses" if gateway["name"] in self._refusals else "up"
+        return "rejecting" if gateway["name"] in self._refusals else "up"
 
     def _limits(self) -> str:
         rows: list[Row] = []
@@ -210,12 +211,14 @@ class Page:
     def _phones(self, part: str) -> str:
         found = self._ask("phone_list", part, PHONES)
         counts = " ".join(
-            f"<span class={DOTS.get(state, 'bad')}>● {found[state]} {state}</span>"
+            f"<span class={DOTS.get(state, 'bad')}>"
+            f"● {found[state]} {LABELS.get(state, state)}</span>"
             for state in reversed(STATES)
         )
         rows = [
             (
-                f"<span class={DOTS.get(each['state'], 'bad')}>● {each['state']}</span>",
+                f"<span class={DOTS.get(each['state'], 'bad')}>"
+                f"● {LABELS.get(each['state'], each['state'])}</span>",
                 link(each["phone"]),
                 shown(each["since"]),
                 shown(each["from"]),
@@ -229,7 +232,7 @@ class Page:
             f"<h2>Phones</h2><form class=find><input name=phones value='{shown(part)}' "
             "placeholder='Part of a name' aria-label='Part of a name'><button>Show</button></form>"
             f"<p>{counts}</p>"
-            f"{table('', ('State', 'Phone', 'Since', 'From', 'Model'), rows)}{more}"
+            f"{table('', ('State', 'Phone', 'Since', 'From', 'User agent'), rows)}{more}"
         )
 
     # -- Search results for a phone, gateway, address or call -------------------------------------
@@ -238,7 +241,7 @@ class Page:
         names = self._past.meant(query)
         if len(names) > 1:
             rows = [(link(text(name)),) for name in names[:EVENTS]]
-            return table("Which one?", ("Number",), rows)
+            return table("Multiple matches", ("Number",), rows)
         who = text(names[0]) if names else query
         found = self._ask("dlg_find", who).get("Dialogs", [])
         calls = [self._call(each, query) for each in found]
@@ -257,11 +260,13 @@ class Page:
             [
                 self._gateways(gateway) or f"<h2>{shown(phone.get('AOR', who))}</h2>",
                 "".join(contacts) or nobody,
-                table("Calls now", ("Since", "Call", ""), calls),
-                markup.events("What happened", happened),
-                "" if happened or ladder else "<p>Nothing is known of it.</p>",
+                table("Active calls", ("Since", "Call", ""), calls),
+                markup.events("History", happened),
+                "" if happened or ladder else "<p>No events recorded.</p>",
                 ladder,
-                f"<p class=dim>This history begins {clock(since // 1_000)}.</p>" if since else "",
+                f"<p class=dim>History available since {clock(since // 1_000)}.</p>"
+                if since
+                else "",
             ]
         )
 
@@ -288,7 +293,7 @@ class Page:
     def _contact(self, contact: dict[str, Any]) -> str:
         place = str(contact.get("Received") or contact["Contact"]).partition(":")[2]
         place = place.rpartition("@")[2].partition(";")[0]
-        nat = " behind a NAT" if contact["Cflags"] else ""
+        nat = " behind NAT" if contact["Cflags"] else ""
         since = f" since {contact['Since']}" if "Since" in contact else ""
         agent = f", {contact['User-agent']}" if contact["User-agent"] else ""
         return (
@@ -298,7 +303,7 @@ class Page:
 
     def _call(self, call: dict[str, Any], query: str) -> Row:
         started = call["timestart"]
-        since = f"{clock(started)}, {lasting(self._now - started)}" if started else "rings"
+        since = f"{clock(started)}, {lasting(self._now - started)}" if started else "ringing"
         caller, callee = (str(call[side]).partition(":")[2] for side in ("from_uri", "to_uri"))
         sides = (str(call["account"]) or caller, callee)
         button = markup.form("End", "get", q=query, end=call["ID"]) if self._changes else ""
@@ -323,7 +328,7 @@ def refusing(history: History, now_ms: int) -> dict[str, str]:
                 if event.thread == Thread.FAILURES:
                     last.setdefault(name, event)
     return {
-        name.decode(): f"refused the last {times} calls{answer_in(last.get(name))}"
+        name.decode(): f"rejected the last {times} calls{answer_in(last.get(name))}"
         for name, times in refused.items()
         if times >= REFUSED
     }
@@ -347,12 +352,12 @@ def answer_in(event: Event | None) -> str:
 def question(fields: Mapping[str, str]) -> str:
     """Render the confirmation prompt for ending a call or disabling a gateway."""
     if "end" in fields:
-        asked, label = "End this call?", "End it"
+        asked, label = "End this call?", "End call"
         given = {name: fields[name] for name in ("q", "end") if name in fields}
     else:
         name = fields["gateway"]
-        asked = f"Switch off {name}? Its calls go on; others get the next ones."
-        label, given = "Switch off", {"gateway": name, "to": fields.get("to", "0")}
+        asked = f"Disable {name}? Its active calls continue; new calls go to other gateways."
+        label, given = "Disable", {"gateway": name, "to": fields.get("to", "0")}
     back = link(fields["q"], "No") if "q" in fields else "<a href=/>No</a>"
     return f"<h2>{shown(asked)}</h2>{markup.form(label, 'post', **given)}<p>{back}</p>"
 

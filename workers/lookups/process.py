@@ -149,7 +149,7 @@ class Asker:
         except (ClientError, OSError, ValueError) as error:
             self.answer(question, 0, UNREACHABLE)
             self.child.log.debug(
-                "look-up failed", host=host_of(question.url), error=type(error).__name__
+                "HTTP lookup failed", host=host_of(question.url), error=type(error).__name__
             )
         else:
             if len(body) > self.settings.answer_bytes:

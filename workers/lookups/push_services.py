@@ -68,7 +68,7 @@ class Login:
             now = time.time()
             life_s = self.pause_s if refused == self.token else LIFE_S
             if time.monotonic() < self.failed_until:
-                raise ConnectionError("no login")
+                raise ConnectionError("authentication at the push service failed")
             if not 0 <= now - self.made_at < life_s:  # the clock may have been set back
                 self.failed_until = time.monotonic() + AGAIN_S  # cleared below on success
                 self.token, self.made_at = await self.make(int(now)), now

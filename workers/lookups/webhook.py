@@ -68,7 +68,7 @@ class Webhook:
                     if self.open() and time.monotonic() >= self.again_at:
                         is_more = await self.deliver(session)
                 except ShmError as error:  # the outbox file is still being created
-                    self.child.log.debug("events cannot be read", reason=error)
+                    self.child.log.debug("cannot read webhook queue", reason=error)
                 if not is_more:
                     await asyncio.sleep(LOOK_S)
 
@@ -95,18 +95,18 @@ class Webhook:
         elif status in AT_FAULT and await self.is_to_blame(session, batch):
             self.outbox.accepted = batch[0].number
             self.counters.add(WEBHOOK_DROPPED)
-            self.child.log.error("event refused by the webhook", id=batch[0].id, code=status)
+            self.child.log.error("webhook rejected event", id=batch[0].id, code=status)
         elif 200 <= status < 300:
             self.outbox.accepted = batch[-1].number
             self.counters.add(WEBHOOK_EVENTS, len(batch))
             self.most = min(2 * self.most, self.child.config.webhook.batch)
             if self.pause_s:
-                self.child.log.notice("webhook answers again", waiting=self.outbox.backlog)
+                self.child.log.notice("webhook recovered", waiting=self.outbox.backlog)
             self.pause_s = 0.0
         else:
             self.counters.add(WEBHOOK_FAILURES)
             if not self.pause_s:
-                self.child.log.warning("webhook fails", code=status or "no answer")
+                self.child.log.warning("webhook delivery failed", code=status or "no answer")
             self.pause_s = min(max(SHORTEST_S, 2 * self.pause_s), LONGEST_S)
             self.again_at = time.monotonic() + self.pause_s
         return True
@@ -117,7 +117,7 @@ class Webhook:
         if events and (lost := events[0].number - outbox.accepted - 1):
             outbox.accepted += lost
             self.counters.add(WEBHOOK_DROPPED, lost)
-            self.child.log.error("events lost for the webhook", events=lost)
+            self.child.log.error("webhook events lost", events=lost)
         size = 0
         for place, event in enumerate(events):
             size += len(event.text)
@@ -151,7 +151,7 @@ class Webhook:
             ) as response:
                 return response.status
         except (ClientError, OSError, ValueError) as error:
-            self.child.log.debug("webhook not reached", error=type(error).__name__)
+            self.child.log.debug("webhook unreachable", error=type(error).__name__)
             return 0
 
 

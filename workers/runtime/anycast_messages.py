@@ -35,6 +35,6 @@ class Stray(NamedTuple):
     def decode(cls, body: bytes) -> Stray:
         """Parse a datagram passed on by another node; raise `BadFrame` if it is malformed."""
         if len(body) < 2 or body[1] not in SOCKADDR_BYTES or len(body) <= 2 + body[1]:
-            raise BadFrame(f"a message of {len(body)} bytes that no phone has sent")
+            raise BadFrame(f"invalid forwarded SIP message of {len(body)} bytes")
         end = 2 + body[1]
         return cls(body[0], body[2:end], body[end:])

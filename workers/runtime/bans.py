@@ -58,7 +58,9 @@ class Bans:
         """Ban an address on all nodes. Return False if it is trusted or the ban was not added."""
         source = source_of(address)
         if not 0 < seconds <= LONGEST_S:
-            raise ValueError(f"a ban lasts up to {LONGEST_S} seconds, not {seconds}")
+            raise ValueError(
+                f"ban duration must be positive and at most {LONGEST_S} seconds, not {seconds}"
+            )
         if source in self._trusted:
             return False
         now_ms, shared, name = monotonic_ms(), self._shared, source_text(source)

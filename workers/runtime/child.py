@@ -264,7 +264,7 @@ class RevisionFollower:
                 self._candidate.config, self._candidate.script = revision.config, revision.script
             self._commit = child.prepare(self._candidate)
         except Exception as error:  # noqa: BLE001 - whatever it is, the old revision goes on
-            child.log.error("cannot take over the configuration", error=repr(error))
+            child.log.error("cannot apply configuration", error=repr(error))
             self._is_open = False
         if self._commit is not None or not self._is_open:
             self._board.answer(self._row, self._seen, self._is_open)

@@ -102,9 +102,9 @@ def parse(text: str) -> Holds:
     try:
         holds, rest = _either(tokens)
     except OverflowError:
-        raise ValueError("it lasts beyond the year 9999") from None
+        raise ValueError("it extends beyond the year 9999") from None
     if rest:
-        raise ValueError(f"{rest[0]!r} is left over")
+        raise ValueError(f"unexpected {rest[0]!r}")
     return holds
 
 
@@ -147,7 +147,7 @@ def _joined(left: Holds, right: Holds, how: Callable[[list[bool]], bool]) -> Hol
 
 def _one(tokens: list[str]) -> tuple[Holds, list[str]]:
     if not tokens:
-        raise ValueError("it ends too early")
+        raise ValueError("the expression is incomplete")
     first, *rest = tokens
     if first == "!":
         inner, rest = _one(rest)
@@ -155,7 +155,7 @@ def _one(tokens: list[str]) -> tuple[Holds, list[str]]:
     if first == "(":
         inner, rest = _either(rest)
         if not rest or rest[0] != ")":
-            raise ValueError("a bracket is left open")
+            raise ValueError("a closing bracket is missing")
         return inner, rest[1:]
     return recurrence(first), rest
 
@@ -236,7 +236,7 @@ def _last_begin(
 
 def _frequency(name: str) -> Any:
     if name.upper() not in FREQUENCIES:
-        raise ValueError(f"{name!r} is no frequency: DAILY, WEEKLY, MONTHLY or YEARLY")
+        raise ValueError(f"{name!r} is not a valid frequency: use DAILY, WEEKLY, MONTHLY or YEARLY")
     return FREQUENCIES[name.upper()]
 
 
@@ -269,7 +269,7 @@ def _numbers(text: str) -> list[int] | None:
 def _weekday(text: str, within: str) -> weekday:
     found = _DAY.fullmatch(text.strip().upper())
     if found is None or found[2] not in DAYS:
-        raise ValueError(f"{text!r} is no day of the week: MO, TU, ... or 1MO, -1FR")
+        raise ValueError(f"{text!r} is not a day of the week: use MO, TU, ... or 1MO, -1FR")
     if abs(int(found[1] or 0)) > _WEEKS[within]:
         raise ValueError(f"no {within} has a {found[0]}")
     return weekday(DAYS[found[2]], int(found[1]) if found[1] else None)
@@ -279,14 +279,14 @@ def _zone(name: str) -> tzinfo:
     try:
         return ZoneInfo(name)
     except (KeyError, OSError, ValueError):
-        raise ValueError(f"there is no time zone {name!r}") from None
+        raise ValueError(f"unknown time zone {name!r}") from None
 
 
 def _moment(text: str, zone: tzinfo | None) -> datetime | None:
     if not text:
         return None
     if not _START.fullmatch(text):
-        raise ValueError(f"{text!r} is no time: write 20270131T080000")
+        raise ValueError(f"{text!r} is not a valid time: write 20270131T080000")
     shape = "%Y%m%dT%H%M%S" if "T" in text.upper() else "%Y%m%d"
     moment = datetime.strptime(text.upper().rstrip("Z"), shape)
     if text[-1:].upper() == "Z":
@@ -297,6 +297,6 @@ def _moment(text: str, zone: tzinfo | None) -> datetime | None:
 def _duration(text: str) -> timedelta:
     found = _DURATION.fullmatch(text)
     if found is None or not any(found.groups()):
-        raise ValueError(f"{text!r} is no duration: write P1DT2H30M or 8H")
+        raise ValueError(f"{text!r} is not a valid duration: write P1DT2H30M or 8H")
     weeks, days, hours, minutes, seconds = (int(each or 0) for each in found.groups())
     return timedelta(weeks=weeks, days=days, hours=hours, minutes=minutes, seconds=seconds)

@@ -45,9 +45,10 @@ class CertificateError(SipherdError):
 # PEM labels of certificates, and of files often mistaken for certificates (RFC 7468).
 CERTIFICATES: Final = ("CERTIFICATE", "X509 CERTIFICATE", "TRUSTED CERTIFICATE")
 OTHERS: Final = {
-    "CERTIFICATE REQUEST": "a request for a certificate: take what the authority has sent back",
-    "PKCS7": "a PKCS#7 bundle: `openssl pkcs7 -print_certs` makes a PEM file of it",
-    "PKCS12": "a PKCS#12 bundle: `openssl pkcs12 -nodes` makes a PEM file of it",
+    "CERTIFICATE REQUEST": "a certificate signing request (CSR): use the certificate that the "
+    "CA issued",
+    "PKCS7": "a PKCS#7 bundle: convert it to PEM with `openssl pkcs7 -print_certs`",
+    "PKCS12": "a PKCS#12 bundle: convert it to PEM with `openssl pkcs12 -nodes`",
 }
 PRIVATE: Final = "PRIVATE KEY"
 ENCRYPTED: Final = "ENCRYPTED PRIVATE KEY"
@@ -91,12 +92,14 @@ def blocks_in(path: Path) -> list[tuple[str, bytes]]:
         try:
             inside = b64decode(_SPACE.sub("", body), validate=True)
         except ValueError:
-            raise CertificateError(f"{path} is damaged within its {label}: copy it anew.") from None
+            raise CertificateError(
+                f"{path} has a corrupt {label} block: copy the file again."
+            ) from None
         found.append(
             ("CERTIFICATE", _element(inside)) if label in CERTIFICATES else (label, inside)
         )
     if text.count("-----BEGIN ") > len(found):
-        raise CertificateError(f"{path} is cut short: a line with END is missing.")
+        raise CertificateError(f"{path} is truncated: an END line is missing.")
     return found
 
 
@@ -125,8 +128,8 @@ def certificates_in(path: Path) -> list[bytes]:
     for label, _ in blocks:
         if label in OTHERS:
             raise CertificateError(f"{path} is {OTHERS[label]}.")
-    but = ", but a key" if any("KEY" in label for label, _ in blocks) else ""
-    raise CertificateError(f"{path} is no certificate in PEM form{but}.")
+    but = ", but a private key" if any("KEY" in label for label, _ in blocks) else ""
+    raise CertificateError(f"{path} is not a PEM certificate{but}.")
 
 
 @dataclass(frozen=True, slots=True)
@@ -147,14 +150,16 @@ class Pair:
         keys = [block for block in blocks_in(key or certificate) if PRIVATE in block[0]]
         if not keys and key is None:
             raise CertificateError(
-                f"{certificate} has no private key beside it: name its file as key."
+                f"{certificate} contains no private key: set key to the key file."
             )
         if not keys:
-            raise CertificateError(f"{key} is no private key in PEM form.")
+            raise CertificateError(f"{key} is not a PEM private key.")
         failure = None
         for label, data in keys:
             if label == ENCRYPTED:
-                failure = f"{key or certificate} has a password: store the key without one."
+                failure = (
+                    f"{key or certificate} is protected by a passphrase: store the key without one."
+                )
                 continue
             for first in chain:
                 others = (each for each in chain if each is not first)
@@ -205,7 +210,7 @@ def _lenient(protocol: int) -> ssl.SSLContext:
 def _meaning(error: ssl.SSLError) -> str:
     reason = (error.reason or "unreadable").lower().replace("_", " ")
     if "mismatch" in reason:
-        return "does not fit its key"
+        return "does not match its private key"
     return f"or its key cannot be used: {reason}"
 
 
@@ -341,11 +346,11 @@ class Certificates:
                 for at in (facts.begins_at, facts.ends_at)
             )
             if now < facts.begins_at:
-                yield f"{pair.path} holds from {begins} on: phones refuse it until then"
+                yield (f"{pair.path} is not valid before {begins}: clients reject it until then")
             elif now >= facts.ends_at:
-                yield f"{pair.path} ended on {ends}: phones refuse it"
+                yield f"{pair.path} expired on {ends}: clients reject it"
             elif facts.ends_at - now < ENDS_SOON_DAYS * DAY_S:
-                yield f"{pair.path} ends on {ends}"
+                yield f"{pair.path} expires on {ends}"
 
 
 def _client_context(settings: TlsSettings, pairs: list[Pair]) -> ssl.SSLContext:
@@ -367,7 +372,9 @@ def _authorities_in(path: Path) -> bytes:
     try:
         ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).load_verify_locations(cadata=found)
     except (ssl.SSLError, ValueError):
-        raise CertificateError(f"{path} is damaged within its CERTIFICATE: copy it anew.") from None
+        raise CertificateError(
+            f"{path} has a corrupt CERTIFICATE block: copy the file again."
+        ) from None
     return found
 
 
@@ -376,6 +383,6 @@ def _set_versions(context: ssl.SSLContext, settings: TlsSettings) -> None:
         context.set_ciphers(settings.ciphers)
     except ssl.SSLError:
         raise CertificateError(
-            f'ciphers "{settings.ciphers}" has none that OpenSSL knows.'
+            f'ciphers "{settings.ciphers}" matches no cipher that OpenSSL supports.'
         ) from None
     context.minimum_version = VERSIONS[settings.minimum_version]

@@ -31,7 +31,7 @@ _Z85: Final = (
 _KEY_CHARACTERS: Final = 40
 # the last two appear in the OpenSIPS `clusterer` table
 _SCHEMES: Final = ("tcp://", "bin:", "bins:")
-EXAMPLE: Final = f'write "tcp://192.0.2.1:{CLUSTER_PORT}", with the address, not a name'
+EXAMPLE: Final = f'write "tcp://192.0.2.1:{CLUSTER_PORT}", with an IP address, not a host name'
 
 PACE: Final = Pace()
 NAMES: Final = tuple(each.name for each in CONTENTS)
@@ -44,18 +44,18 @@ def parse_cluster_url(value: object) -> Endpoint:
     text = value if isinstance(value, str) else ""
     scheme = next((each for each in _SCHEMES if text.startswith(each)), None)
     if scheme is None:
-        raise ValueError(f"is no URL of a node: {EXAMPLE}")
+        raise ValueError(f"is not a valid node URL: {EXAMPLE}")
     endpoint = parse_endpoint(text.removeprefix(scheme).removeprefix("//"), CLUSTER_PORT)
     if ipaddress.ip_address(endpoint.host).is_unspecified:
-        raise ValueError("stands for any address: name the one that this node always has")
+        raise ValueError("is a wildcard address: use a permanent address of this node")
     if endpoint.port == 65_535:
-        raise ValueError("has port 65535, and beats need the one behind it")
+        raise ValueError("uses port 65535, but heartbeats need the next port")
     return endpoint
 
 
 def _config_url(value: object) -> Endpoint:
     if isinstance(value, str) and not value.startswith("tcp://"):
-        raise ValueError(f"is no tcp URL: {EXAMPLE}")
+        raise ValueError(f"is not a tcp URL: {EXAMPLE}")
     return parse_cluster_url(value)
 
 
@@ -76,33 +76,36 @@ def _value(group: str) -> int:
 
 def _key(value: str) -> str:
     if not is_key(value):
-        raise ValueError("is no public key: `sipherd keygen` prints one of 40 characters")
+        raise ValueError("is not a public key: `sipherd keygen` prints one of 40 characters")
     return value
 
 
 def _node(value: object) -> int:
     number = int(value) if isinstance(value, str) and value.isdecimal() else value
     if isinstance(number, bool) or not isinstance(number, int) or not 0 < number <= bounds.NODE_ID:
-        raise ValueError(f"is no number of a node: 1 to {bounds.NODE_ID}")
+        raise ValueError(f"is not a valid node ID: use 1 to {bounds.NODE_ID}")
     return number
 
 
 def _content(value: str) -> str:
     if value not in NAMES:
-        raise ValueError(f"is none of {', '.join(NAMES)}")
+        raise ValueError(f"is not one of {', '.join(NAMES)}")
     return value
 
 
 def _tag_name(value: str) -> str:
     if not 0 < len(value.encode()) <= bounds.TAG_NAME_BYTES or "/" in value or not value.isascii():
-        raise ValueError(f"is no name of a tag: 1 to {bounds.TAG_NAME_BYTES} letters, and no /")
+        raise ValueError(
+            f"is not a valid tag name: use 1 to {bounds.TAG_NAME_BYTES} characters, without /"
+        )
     return value
 
 
 def _table_name(value: str) -> str:
     if not (value.isascii() and value.isidentifier() and len(value) <= 64):
         raise ValueError(
-            "is no name of a table: up to 64 letters, digits and _, and no digit first"
+            "is not a valid table name: use up to 64 letters, digits and _, not starting with a "
+            "digit"
         )
     return value
 
@@ -111,7 +114,7 @@ def _address(value: str) -> str:
     try:
         return str(ipaddress.ip_address(value))
     except ValueError:
-        raise ValueError('is no address: write "192.0.2.1" or "2001:db8::1"') from None
+        raise ValueError('is not an IP address: write "192.0.2.1" or "2001:db8::1"') from None
 
 
 def _provisioned(value: object) -> object:
@@ -125,7 +128,7 @@ def _home(value: str) -> str:
 
 
 class TagSettings(Section):
-    """A sharing tag, activated either by a local (virtual) IP address or by a command."""
+    """Activation of a sharing tag on this node: by a local IP address or by a command."""
 
     address: Annotated[StrictStr, AfterValidator(_address)] | None = None
 
@@ -134,7 +137,9 @@ def _tag(value: object) -> object:
     if value == "backup":
         return TagSettings()
     if isinstance(value, str):
-        raise ValueError('must be "backup" or { address = "..." }: no tag is active at the start')
+        raise ValueError(
+            'must be "backup" or { address = "..." }: a tag cannot be active at startup'
+        )
     return value
 
 
@@ -151,10 +156,10 @@ TagSetting = Annotated[TagSettings, BeforeValidator(_tag)]
 
 
 class MemberSettings(Section):
-    """Settings for this node's membership in one cluster."""
+    """Membership of this node in one cluster."""
 
     id: Annotated[Whole, Field(ge=1, le=65_535)] = 1
-    """The cluster's number, OpenSIPS' `cluster_id`."""
+    """Cluster ID (OpenSIPS' `cluster_id`)."""
 
     peers: Annotated[
         dict[NodeNumber, NodeUrl],
@@ -162,66 +167,75 @@ class MemberSettings(Section):
         Field(examples=[{2: "tcp://10.0.0.2:5555"}]),
         LIVE,
     ] = Field(default={})
-    """The other nodes: the id of each, and its `bind`."""
+    """The other nodes: each node ID with that node's `bind` URL."""
 
     contents: Annotated[tuple[ContentName, ...] | None, Field(examples=[NAMES])] = None
-    """What is kept equal, the same list on all nodes. Left out, everything that is switched on: no
-    location with mode `sql-only`, no dialogs and profiles without `[dialog] enabled`."""
+    """Data to replicate; use the same list on all nodes. If omitted, everything that is enabled:
+    location unless the storage mode is `sql-only`, dialogs and profiles only with `[dialog]
+    enabled`.
+    """
 
     seed: StrictBool = False
-    """If no node has more after `seed_fallback_interval`, this one counts as complete. Make one
-    node of a cluster a seed, or both of a pair."""
+    """A seed node considers itself synchronised if no peer has offered more data after
+    `seed_fallback_interval`. Make one node of a cluster a seed, or both nodes of a pair.
+    """
 
     tags: Annotated[
         dict[TagName, TagSetting],
         Takes("up to 64 tags"),
         Field(examples=[{"vip": {"address": "10.0.0.10"}}]),
     ] = Field(default={})
-    """Sharing tags; see docs/cluster.md#who-acts-sharing-tags."""
+    """Sharing tags, which select the active node; see docs/cluster.md#who-acts-sharing-tags."""
 
     homes: Annotated[
         dict[HomeAddress, tuple[NodeNumber, ...]],
         Takes("addresses with lists of nodes"),
         Field(examples=[{"10.0.0.10:5060": [1, 2], "10.1.0.10:5060": [3, 4]}]),
     ] = Field(default={})
-    """Which nodes' phones are reached at which address; see docs/cluster.md#several-addresses."""
+    """SIP addresses, each with the nodes whose registered phones are reached through it; see
+    docs/cluster.md#several-addresses.
+    """
 
     @model_validator(mode="after")
     def _one_home_each(self) -> Self:
         nodes = [node for home in self.homes.values() for node in home]
         if len(set(nodes)) != len(nodes):
-            raise ValueError("homes name a node twice")
+            raise ValueError("homes lists a node twice")
         return self
 
 
 class FurtherCluster(MemberSettings):
-    """An additional cluster that uses the same sockets but replicates less."""
+    """An additional cluster that uses the same sockets and has fewer settings."""
 
     id: Annotated[Whole, Field(ge=1, le=65_535)]
     contents: tuple[ContentName, ...]
 
 
 class ClusterSettings(MemberSettings):
-    """Replication of registrations, dialogs and counters; see docs/cluster.md."""
+    """Clustering: replication of registrations, dialogs and counters; see docs/cluster.md."""
 
     bind: Annotated[NodeUrl | None, Field(examples=["tcp://10.0.0.1:5555"])] = None
-    """Where the others find this node, on an address that it always has. The next port carries
-    heartbeats. Without `bind` there is no cluster."""
+    """URL on which this node listens for its peers; use a permanent address, not a virtual IP.
+    Heartbeats use the next port. Without `bind`, clustering is disabled.
+    """
 
     key_file: Annotated[FilePath | None, Field(examples=["cluster.key"])] = None
-    """This node's secret key, made by `sipherd keygen`, for its owner and group alone."""
+    """File with this node's secret key, created by `sipherd keygen`. Only its owner and group may
+    have access.
+    """
 
     peer_keys: Annotated[
         dict[NodeNumber, PublicKey],
         Takes("40 characters each"),
-        Field(examples=[{2: "the 40 characters that keygen printed there"}]),
+        Field(examples=[{2: "the 40-character public key of node 2"}]),
         LIVE,
     ] = Field(default={})
-    """Public keys by node id. A node without one of them is not let in."""
+    """Public keys of the peers, by node ID. A node without a listed key is rejected."""
 
     insecure: StrictBool = False
-    """Use no keys. Any sender from the address of a peer can then register, redirect and delete
-    phones."""
+    """Disable authentication and encryption between nodes. Anyone who can send from a peer's
+    address can then add, redirect and delete registrations.
+    """
 
     provisioned: Annotated[
         tuple[TableName, ...],
@@ -229,37 +243,44 @@ class ClusterSettings(MemberSettings):
         Takes("table"),
         Field(max_length=64, examples=[True]),
     ] = ()
-    """Tables whose rows the nodes copy to each other, each with a database of its own; see
-    docs/cluster.md#users-and-gateways. `true` stands for all tables of users, domains, addresses
-    and gateways."""
+    """Database tables to replicate between nodes that each have their own database; see
+    docs/cluster.md#users-and-gateways. `true` selects all tables of users, domains, addresses and
+    gateways.
+    """
 
     from_database: StrictBool = False
-    """Take the nodes from OpenSIPS' table `clusterer` in `[storage]`; see
-    docs/cluster.md#nodes-from-a-database."""
+    """Load the node list from OpenSIPS' `clusterer` table in the `[storage]` database; see
+    docs/cluster.md#nodes-from-a-database.
+    """
 
     beat_ms: Annotated[Milliseconds, Field(ge=20, le=10_000)] = PACE.beat
-    """Time between two heartbeats, up to half as long again while nothing changes. OpenSIPS'
-    `ping_interval`."""
+    """Heartbeat interval (OpenSIPS' `ping_interval`). It grows by up to 50 % while nothing
+    changes.
+    """
 
     silence_ms: Annotated[Milliseconds, Field(ge=100, le=120_000)] = PACE.silence
-    """A node is down after this long without a heartbeat. At least three beats."""
+    """Time without a heartbeat after which a peer is considered down. At least three times
+    `beat_ms`.
+    """
 
     seed_fallback_interval: Annotated[WholeSeconds, Field(ge=0, le=3_600)] = PACE.seed_wait // 1_000
-    """How long a seed waits for a node that has everything."""
+    """How long a seed node waits for a synchronised peer."""
 
     repair_seconds: Annotated[WholeSeconds, Field(ge=1, le=86_400)] = PACE.repair // 1_000
-    """Time between two comparisons with a node that differs."""
+    """Interval between two comparisons with a peer whose data differs (anti-entropy repair)."""
 
     max_clock_lead_seconds: Annotated[WholeSeconds, Field(ge=1, le=3_600)] = 60
-    """Changes of a node whose clock leads by more wait until it is right; they are dropped if it
-    led by an hour or more."""
+    """How far a peer's clock may run ahead. Beyond this, its changes are deferred until its clock
+    is corrected; they are dropped if it was ahead by an hour or more.
+    """
 
     anycast: StrictBool = False
-    """All nodes have the address on which they listen, and each datagram may reach any of them; the
-    same on all. See docs/cluster.md#one-address-many-nodes."""
+    """Anycast: all nodes listen on the same address, and any node may receive any datagram. Use the
+    same value on all nodes; see docs/cluster.md#one-address-many-nodes.
+    """
 
     enable_rerouting: StrictBool = True
-    """Reach a node over a third one while the direct way is broken."""
+    """Route cluster traffic through a third node while the direct link to a peer is down."""
 
     further: Annotated[
         tuple[FurtherCluster, ...],
@@ -269,8 +290,9 @@ class ClusterSettings(MemberSettings):
             examples=[[{"id": 2, "contents": ["limits"], "peers": {3: "tcp://10.1.0.1:5555"}}]],
         ),
     ] = ()
-    """More clusters over the same sockets and keys, each with `id`, `peers`, `contents`, and `seed`
-    and `tags` if need be."""
+    """Additional clusters that use the same sockets and keys, each with `id`, `peers` and
+    `contents`, and optionally `seed` and `tags`.
+    """
 
     @property
     def is_used(self) -> bool:
@@ -311,7 +333,7 @@ def read_secret_key(file: Path) -> str:
     except UnicodeDecodeError:
         text = ""
     if not stat.S_ISREG(mode) or not is_key(text):
-        raise ConfigError([f'"{file}" holds no secret key: `sipherd keygen` makes one'])
+        raise ConfigError([f'"{file}" contains no secret key: create one with `sipherd keygen`'])
     if mode & 0o027:
-        raise ConfigError([f'"{file}" can be read by others: chmod 600 {file}'])
+        raise ConfigError([f'"{file}" is readable by other users: chmod 600 {file}'])
     return text

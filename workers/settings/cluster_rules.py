@@ -107,8 +107,8 @@ def remarks(config: Config) -> Iterator[str]:
     tags = config.cluster.tag_names
     if tags and config.dialog.enabled and not config.dialog.sharing_tag:
         yield (
-            f'[dialog] has no sharing_tag, such as "{tags[0]}": calls that a dead node has begun '
-            "are not ended or recorded by others"
+            f'[dialog] has no sharing_tag, such as "{tags[0]}": if a node fails, no other node '
+            "ends its calls or writes their CDRs"
         )
 
 
@@ -117,33 +117,36 @@ def _of_the_node(config: Config) -> Iterator[Mistake]:
     if config.node.secret is None:
         yield (
             ("cluster",),
-            "[cluster] needs a [node] secret, the same on every node: without it no node could "
-            "go on with another's calls",
+            "[cluster] needs a [node] secret, the same on every node: without it a node cannot "
+            "take over the calls of another",
         )
     if cluster.silence_ms < 3 * cluster.beat_ms:
         yield (
             ("cluster", "silence_ms"),
-            f"[cluster] silence_ms must be at least three beats, {3 * cluster.beat_ms}",
+            f"[cluster] silence_ms must be at least three times beat_ms, {3 * cluster.beat_ms}",
         )
     if cluster.from_database and any(each.peers for each in cluster.clusters):
         where = ("cluster", "peers")
-        yield where, "[cluster] has peers and from_database: it is one or the other"
+        yield where, "[cluster] has both peers and from_database: use only one of them"
 
 
 def _of_keys(cluster: ClusterSettings) -> Iterator[Mistake]:
     if cluster.insecure:
         if cluster.key_file is not None or cluster.peer_keys:
             where = ("cluster", "insecure")
-            yield where, "[cluster] has keys and insecure = true: it is one or the other"
+            yield where, "[cluster] has both keys and insecure = true: use only one of them"
         if cluster.provisioned and cluster.bind and not ip_address(cluster.bind.host).is_loopback:
             where = ("cluster", "provisioned")
-            yield where, "[cluster] provisioned needs keys: users' passwords would travel readable"
+            yield (
+                where,
+                "[cluster] provisioned needs keys: user credentials would be sent unencrypted",
+            )
         return
     if cluster.key_file is None:
         yield (
             ("cluster",),
-            "[cluster] needs key_file, made by `sipherd keygen`, or insecure = true, with which "
-            "anybody who reaches the port can register and delete phones",
+            "[cluster] needs key_file, created by `sipherd keygen`, or insecure = true, which "
+            "lets anyone who can reach the port add and delete registrations",
         )
     else:
         try:
@@ -159,7 +162,7 @@ def _of_keys(cluster: ClusterSettings) -> Iterator[Mistake]:
         nodes = ", ".join(map(str, unknown))
         yield (
             ("cluster", "peer_keys"),
-            f"[cluster] peer_keys has a key of node {nodes}, which is no peer",
+            f"[cluster] peer_keys has a key for node {nodes}, which is not a peer",
         )
     if len(set(cluster.peer_keys.values())) < len(cluster.peer_keys):
         yield ("cluster", "peer_keys"), "[cluster] peer_keys gives two nodes the same key"
@@ -181,15 +184,18 @@ def _of_clusters(config: Config) -> Iterator[Mistake]:
             yield path, f"{name} needs peers, or from_database = true"
         for node, url in member.peers.items():
             if node == config.node.id:
-                yield (*path, "peers"), f"{name} peers names node {node}, which is this one"
+                yield (*path, "peers"), f"{name} peers lists node {node}, which is this node"
             elif url == cluster.bind:
-                yield (*path, "peers"), f"{name} peers: node {node} has the address of this one"
+                yield (
+                    (*path, "peers"),
+                    f"{name} peers: node {node} has the same address as this node",
+                )
             if urls.setdefault(node, url) != url:
                 yield (*path, "peers"), f"{name} peers: node {node} has two addresses"
         if len(set(member.peers.values())) < len(member.peers):
             yield (*path, "peers"), f"{name} peers gives two nodes the same address"
         if len(member.peers) >= bounds.CLUSTER_NODES:
-            yield (*path, "peers"), f"{name} peers: at most {bounds.CLUSTER_NODES - 1} of them"
+            yield (*path, "peers"), f"{name} peers: at most {bounds.CLUSTER_NODES - 1} are allowed"
         yield from _of_contents(config, member, name, (*path, "contents"))
 
 
@@ -198,9 +204,15 @@ def _of_contents(
 ) -> Iterator[Mistake]:
     contents = member.contents or ()
     if LOCATION in contents and config.storage.mode == SQL_ONLY:
-        yield path, f"{name} contents: with mode sql-only the database holds the phones, not us"
+        yield (
+            path,
+            (
+                f"{name} contents: with mode sql-only, registrations are only in the database and "
+                "cannot be replicated"
+            ),
+        )
     if config.registrar.match_call_id and LOCATION in config.contents_of(member):
-        words = "has location, and [registrar] match_call_id keeps what nodes cannot tell apart"
+        words = "has location, but bindings cannot be replicated with [registrar] match_call_id"
         yield path, f"{name} contents {words}"
     for content in (DIALOGS, SUBSCRIPTIONS, PROFILES):
         if content in contents and not config.dialog.enabled:

@@ -23,7 +23,7 @@ def _control_address(value: object) -> object:
 
 
 class ControlSettings(Section):
-    """Management commands for OpenSIPS' tools; see docs/operate.md#opensips-tools."""
+    """HTTP management interface (MI) and status page; see docs/operate.md#opensips-tools."""
 
     http: Annotated[
         Endpoint | None,
@@ -31,31 +31,34 @@ class ControlSettings(Section):
         Takes("address"),
         Field(examples=["127.0.0.1:8888"]),
     ] = None
-    """Where `POST /mi` is answered."""
+    """Listening address for management commands (`POST /mi`) and the status page."""
 
     username: StrictStr = "sipherd"
-    """The name that goes with the password."""
+    """User name for HTTP Basic authentication."""
 
     password: Annotated[Secret, Field(repr=False, examples=["env:SIPHERD_CONTROL_PASSWORD"])] = ""
-    """For HTTP Basic, needed on any address but 127.0.0.1 and ::1. `"env:NAME"` and `"file:NAME"`
-    take it from elsewhere."""
+    """Password for HTTP Basic authentication, required on any address other than 127.0.0.1 and ::1.
+    `"env:NAME"` and `"file:NAME"` read it from an environment variable or a file.
+    """
 
     changes: StrictBool = False
-    """Give the page at `/` buttons that end a call or switch off a gateway."""
+    """Add buttons to the status page that end a call and disable or enable a gateway."""
 
     history_hours: Annotated[Whole, Field(ge=0, le=8_760)] = 24
-    """How long the past of phones and calls is kept; see docs/trouble.md#history. It says who
-    called whom: 0 keeps none."""
+    """Retention time of the registration and call history; see docs/trouble.md#history. The history
+    records who called whom; 0 disables it.
+    """
 
     history_bytes: Annotated[Bytes, Field(ge=0, le=1 << 34)] = 0
-    """The size of its file, at least 1 MiB. When it is full, the oldest goes first. 0: 640 bytes
-    for each phone of `[location] capacity`, which is about a day."""
+    """Size of the history file, at least 1 MiB. When it is full, the oldest events are overwritten.
+    0: 640 bytes per AoR of `[location] capacity`, enough for about a day.
+    """
 
     @model_validator(mode="after")
     def _closed(self) -> Self:
         is_open = self.http is not None and not ipaddress.ip_address(self.http.host).is_loopback
         if is_open and not self.password:
-            raise ValueError("http needs a password on any other address than 127.0.0.1")
+            raise ValueError("http needs a password on any address other than 127.0.0.1")
         if ":" in self.username:
             raise ValueError("username may not contain a colon")
         return self

@@ -29,13 +29,13 @@ def gateways(config: Config) -> Iterator[Mistake]:
     described = {name for members in config.gateways.values() for name in members.members}
     count = len(described) + len(config.media.rtpengine)
     if count > GATEWAYS:
-        sentence = f"[gateways] has {count:,} gateways, with the engines of [media]"
+        sentence = f"[gateways] has {count:,} gateways, including the media relays of [media]"
         largest = max(config.gateways, key=lambda name: len(config.gateways[name].members))
-        yield ("gateways", largest), f"{sentence}: there is room for {GATEWAYS:,}"
+        yield ("gateways", largest), f"{sentence}: the limit is {GATEWAYS:,}"
     for group, members in config.gateways.items():
         if members.table and members.members:
             where = ("gateways", group, "members")
-            yield where, f"[gateways.{group}] has members of its own beside those of its table"
+            yield where, f"[gateways.{group}] has both members and a table: use only one of them"
         if members.order == "free" and not config.dialog.enabled:
             where = ("gateways", group, "order")
             yield where, f"[gateways.{group}] order free needs [dialog] enabled = true"
@@ -43,13 +43,13 @@ def gateways(config: Config) -> Iterator[Mistake]:
             where = ("gateways", group, "members", name)
             title = f"[gateways.{group}] {name}"
             if member.is_counted and not config.dialog.enabled:
-                yield where, f"{title} has calls or a username, which need [dialog] enabled = true"
+                yield where, f"{title} sets calls or username, which need [dialog] enabled = true"
             if member.listener is not None and str(member.listener) not in listeners:
-                yield where, f"{title} has a listener that [listen] udp has not"
+                yield where, f"{title} has a listener that is not in [listen] udp"
             other, same = known.setdefault(name, (group, member))
             alike = member.model_copy(update={"weight": same.weight, "priority": same.priority})
             if alike != same:
-                yield where, f"{title} is another gateway than {name} in [gateways.{other}]"
+                yield where, f"{title} differs from the gateway {name} in [gateways.{other}]"
 
 
 def pushes(config: Config) -> Iterator[Mistake]:
@@ -58,7 +58,7 @@ def pushes(config: Config) -> Iterator[Mistake]:
         section = "push" if config.push.reached else "webhook" if config.webhook.url else "lookups"
         yield (section,), f"[{section}] {needs}"
     if config.push.reached and config.storage.mode == SQL_ONLY:
-        yield ("push",), "[push] needs another [storage] mode than sql-only"
+        yield ("push",), "[push] does not work with [storage] mode sql-only"
 
 
 def tables(config: Config) -> Iterator[Mistake]:
@@ -75,7 +75,9 @@ def tables(config: Config) -> Iterator[Mistake]:
         read["gateways", name, "table"] = bool(group.table)
     if not config.storage.sql_urls:
         wanted = switched_on | read
-        needs = "needs an SQL database in [storage] urls, beside the one for registrations"
+        needs = (
+            "needs an SQL database in [storage] urls, in addition to the store for registrations"
+        )
     elif "urls" not in config.storage.model_fields_set:
         wanted = read
         needs = "needs a database in [storage] urls"

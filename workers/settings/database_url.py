@@ -70,7 +70,9 @@ def _split(url: str) -> SplitResult:
     try:
         return urlsplit(url)
     except ValueError:  # its message could contain the password
-        raise ValueError("has a sign that no URL may have there: write %5B for a [") from None
+        raise ValueError(
+            "contains a character that must be percent-encoded: write %5B for a ["
+        ) from None
 
 
 def _key_value(parts: SplitResult, product: Product, folder: Path) -> str:
@@ -87,7 +89,7 @@ def _key_value(parts: SplitResult, product: Product, folder: Path) -> str:
             options[name] = os.path.normpath(folder / value)
         elif name not in TIMES or not value.replace(".", "", 1).isdecimal():
             known = ", ".join((*TIMES, *FILES))
-            raise ValueError(f"has options after its ? that mean nothing; there are {known}")
+            raise ValueError(f"has unknown options after the ?; valid options are {known}")
     if needs := missing(product.extra, **{product.package: product.package}):
         raise ValueError(needs)
     return parts._replace(query=urlencode(options)).geturl()

@@ -73,10 +73,10 @@ def _line(
 
 _KEY = "[key]"  # pydantic's marker for an error in a key rather than its value
 _WORDS = {
-    "int_type": "must be a whole number",
+    "int_type": "must be an integer",
     "float_type": "must be a number",
     "finite_number": "must be a finite number",
-    "string_type": "must be text in quotes",
+    "string_type": "must be a quoted string",
     "bool_type": "must be true or false",
     "tuple_type": "must be a list in [ ]",
     "greater_than_equal": "must be at least {ge}",
@@ -113,7 +113,7 @@ def _sentence(error: ErrorDetails) -> str:
     if kind not in _WORDS:
         return f"{name} {shown} {words}"
     is_quoted = kind.endswith("_type") and _means_a_value(error["input"])
-    hint = ": leave out the quotes" if is_quoted else ""
+    hint = ": remove the quotes" if is_quoted else ""
     return f"{name} {words}, not {shown}{hint}"
 
 
@@ -130,7 +130,7 @@ def _unknown(name: str, loc: tuple[int | str, ...], found: object) -> str:
 
     *sections, last = map(str, loc)
     if not sections and not isinstance(found, dict):
-        return f"{last} stands in no section: write its section above it, such as [node]"
+        return f"{last} is outside any section: add its section header above it, such as [node]"
     model: Any = Config
     for section in sections:  # a part that is not a field is a user-chosen name or a list index
         field = getattr(model, "model_fields", {}).get(section)
@@ -139,7 +139,9 @@ def _unknown(name: str, loc: tuple[int | str, ...], found: object) -> str:
     near = get_close_matches(last, known, 1)
     names = ", ".join(each if sections else f"[{each}]" for each in near or known)
     what = "setting" if sections else "section"
-    return f"unknown {what} {name}" + (names and f": {'perhaps' if near else 'there are'} {names}")
+    return f"unknown {what} {name}" + (
+        names and f": {'perhaps you mean' if near else 'valid names are'} {names}"
+    )
 
 
 def _model_in(kind: Any) -> Any:

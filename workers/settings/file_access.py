@@ -33,7 +33,7 @@ def hidden_from_server(config: Config) -> list[str]:
     except KeyError:  # a container's user, or a deleted one
         return []
     return [
-        f"{file} cannot be read by {user.pw_name}, to whom {folder} belongs"
+        f"{file} cannot be read by {user.pw_name}, the owner of {folder}"
         for file in _unreadable([config.path, config.routing.script, *pairs, *more], user)
     ]
 
@@ -46,7 +46,7 @@ def missing_music(config: Config) -> Iterator[str]:
         try:
             os.stat(config.media.music)
         except FileNotFoundError:
-            yield f"[media] music: there is no {config.media.music} on this machine"
+            yield f"[media] music: {config.media.music} does not exist on this host"
         except OSError:
             pass  # the media relay may still have permission to read it
 

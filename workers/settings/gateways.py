@@ -26,7 +26,7 @@ MOST = 1_000_000
 
 def _name(value: str) -> str:
     if not _NAME.fullmatch(value) or len(value) > bounds.GATEWAY_NAME_BYTES:
-        raise ValueError("is no name: use up to 64 letters, digits, and _ . -")
+        raise ValueError("is not a valid name: use up to 64 letters, digits, and _ . -")
     return value
 
 
@@ -37,7 +37,9 @@ def checked_uri(value: str) -> str:
     try:
         parse_uri(uri.encode())
     except BadMessage as error:
-        raise ValueError(f'is no SIP URI ({error.reason}): write "sip:192.0.2.50:5060"') from None
+        raise ValueError(
+            f'is not a SIP URI ({error.reason}): write "sip:192.0.2.50:5060"'
+        ) from None
     return uri
 
 
@@ -45,7 +47,7 @@ def checked_params(value: str) -> str:
     """Validate Contact header parameters such as ";reg-id=1". Raise ValueError if invalid."""
     value = value.strip()
     if value and not (value.startswith(";") and value.isprintable()):
-        raise ValueError('are no parameters: write ";reg-id=1"')
+        raise ValueError('is not a valid parameter list: write ";reg-id=1"')
     return value
 
 
@@ -55,7 +57,7 @@ def _uri_if_any(value: str) -> str:
 
 def _prefix(value: str) -> str:
     if not _DIALLED.fullmatch(value):
-        raise ValueError("is nothing that can be dialled")
+        raise ValueError("is not a valid dial prefix")
     return value
 
 
@@ -63,7 +65,7 @@ def _own_name(value: str) -> str:
     host, colon, port = value.lower().partition(":")
     is_port = not colon or (port.isascii() and port.isdecimal() and 0 < int(port) < 65_536)
     if value and not (_HOST.fullmatch(host) and is_port):
-        raise ValueError('is no host name with a port: write "sbc.example.com:5061"')
+        raise ValueError('is not a host name with a port: write "sbc.example.com:5061"')
     return value.lower()
 
 
@@ -80,65 +82,76 @@ class GatewaySettings(Section):
         Takes("SIP URI"),
         Field(examples=["sip:192.0.2.50"]),
     ]
-    """Its address. A host name is looked up for each call (SRV too)."""
+    """SIP URI of the gateway. A host name is resolved for each call, including SRV records."""
 
     enabled: StrictBool = True
-    """Use it. `ds_set_state`, `lb_status` and `dr_gw_status` change this while running."""
+    """Route calls to this gateway. `ds_set_state`, `lb_status` and `dr_gw_status` override this at
+    run time.
+    """
 
     weight: Annotated[Whole, Field(ge=0, le=MOST)] = 1
-    """Twice the weight gets twice the calls."""
+    """Relative share of calls: a gateway with twice the weight gets twice as many."""
 
     priority: Annotated[Whole, Field(ge=0, le=MOST)] = 1
-    """The lowest is tried first; the others serve when it fails or is full."""
+    """Gateways with the lowest value are tried first; the others are used when those fail or are at
+    capacity.
+    """
 
     calls: Annotated[Whole, Field(ge=0, le=MOST)] = 0
-    """Calls at a time; 0: any number."""
+    """Maximum number of concurrent calls. 0: unlimited."""
 
     per_second: Annotated[Whole, Field(ge=0, le=MOST)] = 0
-    """New calls in any second; 0: any number."""
+    """Maximum number of calls per second (CPS). 0: unlimited."""
 
     prefix: Annotated[StrictStr, Field(max_length=32), AfterValidator(_prefix)] = ""
-    """Digits put before the number, after `strip`."""
+    """Digits to prepend to the dialled number, after `strip` is applied."""
 
     strip: Annotated[Whole, Field(ge=0, le=64)] = 0
-    """Digits taken off the number's front."""
+    """Number of leading digits to remove from the dialled number."""
 
     listener: Annotated[ListenAddress | None, Field(examples=["192.0.2.10:5060"])] = None
-    """Send from this one of `[listen] udp`."""
+    """Local address to send from; one of `[listen] udp`."""
 
     our_name: Annotated[StrictStr, AfterValidator(_own_name), Takes("host name and port")] = ""
-    """Name by which it knows us, such as "sbc.example.com:5061". Contact and Record-Route have it
-    instead of our address, and OPTIONS go there during calls too."""
+    """Host name to advertise to this gateway, such as "sbc.example.com:5061". It replaces the local
+    address in Contact and Record-Route, and OPTIONS pings are then sent even during calls.
+    """
 
     username: StrictStr = ""
-    """Login, if it asks for one. It holds for this gateway in all sets, also those of a table."""
+    """User name for answering the gateway's digest challenges. It applies to this gateway in all
+    sets, including sets loaded from a table.
+    """
 
     password: Annotated[Secret, Field(repr=False)] = ""
-    """Its password, or `"env:NAME"`, `"file:NAME"`; `0x` and an HA1 will do."""
+    """Password for `username`: plain text, `0x` followed by the HA1, `"env:NAME"` or
+    `"file:NAME"`.
+    """
 
     register_seconds: Annotated[WholeSeconds, Field(ge=0, le=86_400)] = 0
-    """Register there for this long; 0: not at all."""
+    """Register with the gateway and request this expiry. 0: do not register."""
 
     aor: SipUri = ""
-    """URI to register as. Empty: `username` at its host."""
+    """Address of record (AoR) to register. Empty: `username` at the gateway's host."""
 
     registrar: SipUri = ""
-    """URI to register at, by way of `uri`. Empty: the domain of `aor`, or `uri`."""
+    """URI of the registrar; the REGISTER is sent through `uri`. Empty: the domain of `aor`, or
+    `uri`.
+    """
 
     contact: SipUri = ""
-    """URI at which we want to be called. Empty: the user of `aor` at our address."""
+    """Contact URI to register. Empty: the user part of `aor` at the local address."""
 
     contact_params: Annotated[StrictStr, AfterValidator(checked_params)] = ""
-    """Parameters of this contact, such as `;reg-id=1`."""
+    """Parameters for the registered Contact, such as `;reg-id=1`."""
 
     third_party_registrant: SipUri = ""
-    """URI for From, if another one than `aor` registers."""
+    """From URI for third-party registration, if it differs from `aor`."""
 
     attrs: Annotated[StrictStr, Field(max_length=255)] = ""
-    """Text for the policy."""
+    """Free-form attributes that the policy can read."""
 
     description: Annotated[StrictStr, Field(max_length=128)] = ""
-    """Text for people."""
+    """Description for operators."""
 
     @property
     def is_counted(self) -> bool:
@@ -147,30 +160,37 @@ class GatewaySettings(Section):
 
 
 class GatewaySetSettings(Section):
-    """A set of gateways; see docs/gateways.md."""
+    """A gateway set; see docs/gateways.md."""
 
     order: Literal["weight", "free", "listed"] = "weight"
-    """Which gateway is first: one drawn by weight, the one with the largest part of its capacity
-    free (of more than four, the freer of two that are drawn), or the first of the file."""
+    """How the first gateway is selected. `weight`: at random by weight. `free`: the one with the
+    largest share of free capacity (with more than four gateways, the better of two random picks).
+    `listed`: in the order of this file.
+    """
 
     probe: Annotated[WholeSeconds, Field(ge=0, le=86_400)] = 30
-    """Time between two OPTIONS to a gateway without calls. 0: only calls tell whether it is up."""
+    """Interval between OPTIONS pings to an idle gateway. 0: no pings; only calls show whether it is
+    up.
+    """
 
     silence: Annotated[Seconds, Field(ge=0.1, le=32)] = 4.0
-    """Time for a first answer of any kind, before the next gateway is tried."""
+    """Response timeout: fail over to the next gateway if no response arrives within this time."""
 
     ringing_within: Annotated[Seconds, Field(ge=0, le=180)] = 0.0
-    """Time for a call to ring, before the next gateway is tried; who rings goes on ringing, and the
-    last one with room may take longer. 0: any time."""
+    """Post-dial delay limit: fail over if the call is not ringing within this time. It does not
+    apply to a call that rings, nor to the last gateway with free capacity. 0: no limit.
+    """
 
     next_after_183: StrictBool = False
-    """A 183 does not say that it rings: the next gateway may be tried after it."""
+    """Do not treat 183 as ringing, so that failover is still possible after it."""
 
     keep_uri: StrictBool = False
-    """Leave the Request-URI as it is, for registrars. Otherwise it gets the gateway's host."""
+    """Keep the Request-URI unchanged, as registrars need. Otherwise its host is replaced with the
+    gateway's.
+    """
 
     table: Literal["", "dispatcher", "load_balancer", "dr_gateways", "registrant"] = ""
-    """Take the gateways from this table of the database."""
+    """Load the gateways from this database table."""
 
     members: Annotated[dict[GatewayName, GatewaySettings], Takes("gateways")] = Field(
         default_factory=dict

@@ -15,16 +15,19 @@ class LimitSettings(Section):
     """Transaction limits of each worker."""
 
     transactions: Annotated[Whole, Field(ge=16, le=10_000_000), LIVE] = 500_000
-    """Transactions of a worker, some 2 kB each, and one more for every 2 kB of message; a relayed
-    call leaves four for 32 seconds. Beyond it new requests get 503."""
+    """Maximum number of transactions per worker. Each takes about 2 kB and counts once more for
+    every 2 kB of message; a relayed call leaves four behind for 32 seconds. Above the limit, new
+    requests get 503.
+    """
 
     timer_c_seconds: Annotated[WholeSeconds, Field(ge=10, le=86_400), LIVE] = 181
-    """How long a callee may ring after its last provisional answer: by RFC 3261 §16.6 more than
-    three minutes."""
+    """Timer C: how long an INVITE may stay pending after the last provisional response. RFC 3261
+    §16.6 requires more than three minutes.
+    """
 
 
 class PipeSettings(Section):
-    """A named rate limit (a pipe)."""
+    """A named rate limit (pipe)."""
 
     name: Annotated[StrictStr, Field(min_length=1, max_length=bounds.PIPE_NAME_BYTES)]
     limit: Annotated[Whole, Field(ge=0, le=bounds.PIPE_LIMIT)]
@@ -32,29 +35,30 @@ class PipeSettings(Section):
 
 
 class RatelimitSettings(Section):
-    """Rate limits; see docs/limits.md."""
+    """Rate limits (pipes); see docs/limits.md."""
 
     capacity: Annotated[Whole, Field(ge=16, le=65_536)] = 1_024
-    """Pipes that fit, 900 bytes each. A new one takes the place of an idle one, else it lets
-    nothing pass (`sipherd:pipes_full`)."""
+    """Maximum number of pipes, 900 bytes each. When the table is full, a new pipe replaces an idle
+    one; if none is idle, its requests are denied (`sipherd:pipes_full`).
+    """
 
     timer_interval: Annotated[WholeSeconds, Field(ge=1, le=3_600)] = 10
-    """Time over which TAILDROP and RED count."""
+    """Counting interval of the TAILDROP and RED algorithms."""
 
     limit_per_interval: StrictBool = False
-    """Limits of TAILDROP and RED are per `timer_interval`, not per second."""
+    """Interpret TAILDROP and RED limits per `timer_interval` instead of per second."""
 
     window_size: Annotated[WholeSeconds, Field(ge=1, le=3_600)] = 10
-    """Time over which SBT counts; its limits are per window."""
+    """Length of the sliding window of the SBT algorithm; SBT limits are per window."""
 
     slot_period: Annotated[Milliseconds, Field(ge=10, le=60_000)] = 200
-    """Steps in which a window moves on, 2 to 256 of them."""
+    """Length of one slot of the sliding window. A window must have 2 to 256 slots."""
 
     expire_time: Annotated[WholeSeconds, Field(ge=1, le=86_400)] = 3_600
-    """An unused pipe is forgotten after this. Declared ones stay."""
+    """Idle time after which a pipe is deleted. Pipes declared in `pipes` never expire."""
 
     default_algorithm: Annotated[PipeAlgorithm, LIVE] = "TAILDROP"
-    """Algorithm of pipes that name none."""
+    """Algorithm for pipes that do not specify one."""
 
     pipes: Annotated[
         tuple[PipeSettings, ...],
@@ -62,51 +66,57 @@ class RatelimitSettings(Section):
         Field(examples=[[{"name": "carrier", "limit": 100, "algorithm": "SBT"}]]),
         LIVE,
     ] = ()
-    """Pipes that policies use by name alone."""
+    """Declared pipes, which a policy can use by name without giving a limit."""
 
     @model_validator(mode="after")
     def _possible(self) -> Self:
         window_ms = self.window_size * 1_000
         if window_ms % self.slot_period or window_ms == self.slot_period:
-            raise ValueError("needs a window_size of two or more whole slot_periods")
+            raise ValueError(
+                "needs a window_size that is a multiple of slot_period, with at least two slots"
+            )
         if window_ms // self.slot_period > bounds.PIPE_SLOTS:
             raise ValueError(f"needs at most {bounds.PIPE_SLOTS} slot_periods in a window_size")
         if len({each.name for each in self.pipes}) != len(self.pipes):
-            raise ValueError("pipes names a pipe twice")
+            raise ValueError("pipes lists a pipe twice")
         if len(self.pipes) > self.capacity:
             raise ValueError("declares more pipes than its capacity")
         return self
 
 
 class FloodSettings(Section):
-    """Flood protection by source address; see docs/limits.md#the-flood-guard."""
+    """Flood protection; see docs/limits.md#the-flood-guard."""
 
     enabled: StrictBool = False
-    """Ban them. Name your trunks in `trusted` first."""
+    """Ban sources that exceed the request rate. List your trunks in `trusted` first."""
 
     sampling_time_unit: Annotated[WholeSeconds, Field(ge=1, le=60)] = 2
-    """Time over which requests are counted."""
+    """Interval over which requests are counted."""
 
     reqs_density_per_unit: Annotated[Whole, Field(ge=1, le=10_000_000)] = 400
-    """More requests in one unit from one IPv4 address or IPv6 /64 are a flood. An office of a
-    thousand phones sends less than the default."""
+    """Maximum number of requests per `sampling_time_unit` from one IPv4 address or IPv6 /64. An
+    office with a thousand phones stays below the default.
+    """
 
     remove_latency: Annotated[WholeSeconds, Field(ge=1, le=86_400), LIVE] = 120
-    """How long a ban lasts."""
+    """Duration of a ban."""
 
     wrong_passwords: Annotated[Whole, Field(ge=0, le=1_000_000), LIVE] = 0
-    """So many wrong passwords within a minute ban a source, on all nodes, also without `enabled`.
-    0: any number."""
+    """Ban a source on all nodes after this many wrong passwords within a minute, even without
+    `enabled`. 0: no limit.
+    """
 
     trusted: Annotated[
         tuple[NetworkAddress, ...],
         Field(max_length=256, examples=[["10.0.0.0/8", "2001:db8::/32"]]),
         LIVE,
     ] = ()
-    """Networks that are never banned: trunks, gateways, balancers, other nodes."""
+    """Networks that are never banned: trunks, gateways, load balancers, other nodes."""
 
     capacity: Annotated[Whole, Field(ge=64, le=16_777_216)] = 65_536
-    """Sources watched at a time, 32 bytes each. Beyond it the quietest are forgotten."""
+    """Maximum number of tracked sources, 32 bytes each. When the table is full, the least active
+    are evicted.
+    """
 
     @property
     def bans(self) -> bool:
@@ -118,14 +128,21 @@ class OverloadSettings(Section):
     """Overload control; see docs/operate.md#overload."""
 
     target_ms: Annotated[Milliseconds, Field(ge=1, le=1_000), LIVE] = 5
-    """How long messages may wait before a worker refuses new work. Less refuses short bursts, more
-    delays all."""
+    """Queue delay above which a worker starts to reject new requests. A lower value also rejects
+    short bursts; a higher one delays all messages.
+    """
 
     stale_ms: Annotated[Milliseconds, Field(ge=50, le=32_000), LIVE] = 500
-    """New work that has waited longer is dropped, for its sender has repeated it."""
+    """New requests that were queued for longer are dropped, because the sender has already
+    retransmitted them.
+    """
 
     answers_per_second: Annotated[Whole, Field(ge=0, le=1_000_000), LIVE] = 10_000
-    """503s of one worker. Beyond them requests are dropped."""
+    """Maximum number of overload 503 responses per second and worker. Further requests are dropped
+    without a response.
+    """
 
     retry_after: Annotated[WholeSeconds, Field(ge=0, le=3_600), LIVE] = 10
-    """The least in Retry-After; at random up to twice as much."""
+    """Minimum Retry-After value in these responses; the actual value is random, up to twice as
+    much.
+    """

@@ -24,7 +24,7 @@ def checked_engine(value: object, port: int = NG_PORT) -> object:
         return value
     number, is_in_set, described = value.rpartition("==")
     if is_in_set and not (number.strip().isdecimal() and int(number) <= LARGEST_SET):
-        raise ValueError(f"has a set outside 0 to {LARGEST_SET}")
+        raise ValueError(f"has a set ID outside 0 to {LARGEST_SET}")
     address, has_weight, weight = described.strip().removeprefix("udp:").partition("=")
     if has_weight and not (weight.strip().isdecimal() and 0 < int(weight) <= HEAVIEST):
         raise ValueError(f"has a weight outside 1 to {HEAVIEST}")
@@ -39,19 +39,21 @@ EngineAddress = Annotated[
 
 
 class MediaSettings(Section):
-    """Media relays; see docs/media.md."""
+    """Media relays (rtpengine); see docs/media.md."""
 
     rtpengine: Annotated[
         tuple[EngineAddress, ...],
         Field(max_length=ENGINES, examples=[["192.0.2.7:2223", "192.0.2.8:2223=2"]]),
         LIVE,
     ] = ()
-    """Engines for the calls that the policy anchors, by the addresses of their ng protocol. `=2`
-    gives one twice as many calls; `1 ==` before it puts it into set 1."""
+    """Control (ng) addresses of the rtpengine instances for calls whose media the policy anchors.
+    The suffix `=2` sets weight 2; the prefix `1 ==` puts an instance into set 1.
+    """
 
     music: Annotated[StrictStr, Field(examples=["/var/lib/rtpengine/waiting.wav"]), LIVE] = ""
-    """A file on each engine's machine, in any format that ffmpeg reads: callers who are parked hear
-    it."""
+    """Music on hold for parked calls: a file on each rtpengine host, in any format that ffmpeg
+    reads.
+    """
 
     table: Annotated[Literal["", "rtpengine"], LIVE] = ""
-    """Take more engines from this table of the database."""
+    """Load additional rtpengine instances from this database table."""

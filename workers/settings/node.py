@@ -30,57 +30,68 @@ METRICS_PORT = 9090
 
 
 class NodeSettings(Section):
-    """The node's identity, SIP domains and runtime directory."""
+    """Identity of this node."""
 
     id: Annotated[Whole, Field(ge=1, le=65_535)] = 1
-    """Number of this node. Each node of a cluster has its own."""
+    """Node ID, unique within a cluster."""
 
     domains: Annotated[tuple[Domain, ...], LIVE] = ()
-    """Domains that this node serves, besides its listening addresses. A REGISTER for any other gets
-    404, a call between others 403."""
+    """SIP domains that this node serves, in addition to its listening addresses. A REGISTER for any
+    other domain gets 404, and a call between other domains gets 403.
+    """
 
     site: Annotated[StrictStr, Field(max_length=64, examples=["berlin"])] = ""
-    """Where it stands. Nodes of one site share which gateways are up."""
+    """Name of this node's site (data centre). Nodes of the same site share gateway health."""
 
     secret: Annotated[
         StrictStr | None,
         Field(min_length=16, examples=["change me to something long and random"]),
     ] = None
-    """Key that signs branches and routes, the same on all nodes of a cluster. Left out, the first
-    start makes one in `runtime_dir`. After a change, calls that are up can send no more
-    requests."""
+    """Key for signing Via branches and Record-Route headers; use the same on all nodes of a
+    cluster. If omitted, the first start generates one in `runtime_dir`. After a change, in-dialog
+    requests of established calls are rejected.
+    """
 
     runtime_dir: Annotated[FilePath, AfterValidator(possible_folder), Takes("folder")] = Path("var")
-    """Folder of this server's tables, control socket and lock, made if it is missing. Registrations
-    survive a reboot on a local disk, a restart on a tmpfs."""
+    """Directory for the shared tables, the control socket and the lock file; created if missing.
+    Registrations survive a reboot if it is on a local disk, and only a restart if it is on a tmpfs.
+    """
 
 
 class ListenSettings(Section):
-    """SIP listening addresses; see docs/transports.md for TLS and WebSocket."""
+    """Listening addresses; see docs/transports.md for TLS and WebSocket."""
 
     udp: Annotated[tuple[ListenAddress, ...], Field(min_length=1, max_length=64), LIVE] = (
         Endpoint("127.0.0.1", SIP_PORT),
     )
-    """Addresses such as `"192.0.2.10:5060"` or `"[2001:db8::10]"`, but not 0.0.0.0 and no host
-    names, for Via and Record-Route name them. The machine may get an address later.
-    `"10.0.0.5:5060=203.0.113.5:5060"` listens on the first and tells others the second, for the 1:1
-    NAT of a cloud. A request leaves by the listener that leads to its receiver."""
+    """UDP addresses, such as `"192.0.2.10:5060"` or `"[2001:db8::10]"`. 0.0.0.0 and host names are
+    not allowed, because the address goes into Via and Record-Route. It need not be assigned to the
+    host yet. For 1:1 NAT, `"10.0.0.5:5060=203.0.113.5:5060"` listens on the first address and
+    advertises the second. A request is sent from the listener that has a route to its destination.
+    """
 
     tcp: Annotated[tuple[ListenAddress, ...], Field(max_length=64)] = ()
-    """The same for TCP. Use the addresses of `udp`: large messages switch to TCP there."""
+    """TCP addresses, in the format of `udp`. Use the same addresses as in `udp`, so that large
+    messages can switch to TCP.
+    """
 
     tls: Annotated[tuple[TlsAddress, ...], Field(max_length=64)] = ()
-    """The same for TLS, port 5061 unless given. Needs `[tls] certificate`."""
+    """TLS addresses; the default port is 5061. Needs `[tls] certificate`."""
 
     ws: Annotated[tuple[WsAddress, ...], Field(max_length=64)] = ()
-    """SIP over WebSocket, for a web server in front that does the TLS; port 80 unless given."""
+    """WebSocket addresses, for use behind a reverse proxy that terminates TLS; the default port is
+    80.
+    """
 
     wss: Annotated[tuple[WssAddress, ...], Field(max_length=64)] = ()
-    """SIP over WebSocket with TLS, for browsers; port 443 unless given. Needs a certificate."""
+    """Secure WebSocket addresses, for browsers; the default port is 443. Needs `[tls]
+    certificate`.
+    """
 
     receive_buffer: Annotated[Bytes, Field(ge=65_536, le=1 << 30)] = 4 << 20
-    """Queue of each worker's socket: 4 MiB hold some 5,000 messages. The log tells of a smaller
-    grant, see docs/install.md#systemd."""
+    """Receive buffer of each worker's socket; 4 MiB hold about 5,000 messages. A warning is logged
+    if the kernel grants less; see docs/install.md#systemd.
+    """
 
     @property
     def by_transport(self) -> dict[str, tuple[Endpoint, ...]]:
@@ -96,59 +107,65 @@ class ListenSettings(Section):
     @model_validator(mode="after")
     def _distinct(self) -> Self:
         if len(set(self.udp)) != len(self.udp):
-            raise ValueError("udp names an address twice")
+            raise ValueError("udp lists an address twice")
         streams = [*self.tcp, *self.tls, *self.ws, *self.wss]
         if len(set(streams)) != len(streams):
-            raise ValueError("tcp, tls, ws and wss name an address twice")
+            raise ValueError("tcp, tls, ws and wss list an address twice")
         known = [each.advertised or each for each in self.udp]
         if len(set(known)) != len(known):
-            raise ValueError("udp has two listeners that others know by one address")
+            raise ValueError("udp has two listeners with the same advertised address")
         return self
 
 
 class WorkerSettings(Section):
-    """Worker processes: their number, memory limit and timeouts."""
+    """Worker processes."""
 
     udp: Annotated[Whole, Field(ge=1, le=64), LIVE] = 2
-    """Worker processes. More than one per core gain nothing."""
+    """Number of SIP worker processes. More than one per CPU core brings no gain."""
 
     inbox_bytes: Annotated[Bytes, Field(ge=262_144, le=1 << 30)] = 4 << 20
-    """Ring per worker for messages that other workers pass to it."""
+    """Size of each worker's inbox, the ring buffer for messages from other workers."""
 
     slow_seconds: Annotated[Seconds, Field(ge=0.5, le=3_600), LIVE] = 2.0
-    """A worker that spends this long on one thing, mostly the policy, writes its traces to
-    stderr."""
+    """A worker that is blocked for this long, usually in the policy, writes a stack trace to
+    stderr.
+    """
 
     hang_seconds: Annotated[Seconds, Field(ge=0.5, le=3_600), LIVE] = 10.0
-    """A process without a sign of life for this long writes its traces, is killed and replaced."""
+    """A process that sends no heartbeat for this long writes a stack trace and is killed and
+    restarted.
+    """
 
     memory_mb: Annotated[Whole, Field(ge=64, le=1_048_576), Takes("MiB")] = 4_096
-    """Memory that one worker may take. A policy that wants more gets a MemoryError, and its caller
-    500."""
+    """Memory limit per worker. A policy that exceeds it gets a MemoryError, and the request gets
+    500.
+    """
 
     drain_seconds: Annotated[Seconds, Field(ge=0, le=3_600), LIVE] = 20.0
-    """How long workers may finish what is under way after TERM. Calls that ring get three seconds
-    at most."""
+    """How long workers may finish pending transactions after SIGTERM. Ringing calls get at most
+    three seconds.
+    """
 
     grace_seconds: Annotated[Seconds, Field(ge=0, le=3_600)] = 5.0
-    """How long a process may take to end after that."""
+    """How long a process may take to exit after draining."""
 
     pure: StrictBool = False
-    """Serve with plain Python where compiled modules are missing: for developers, ten times
-    slower."""
+    """Run as plain Python if the compiled modules are missing. For development only: it is ten
+    times slower.
+    """
 
 
 class LogSettings(Section):
-    """Log level, format and destination."""
+    """Logging."""
 
     level: Annotated[Literal["debug", "info", "notice", "warning", "error"], LIVE] = "info"
-    """The least important line that is written. The command `log_level` changes it too."""
+    """Minimum severity to log. The `log_level` command changes it at run time."""
 
     format: Literal["text", "json"] = "text"
-    """Lines for people, or one JSON object per line."""
+    """Log format: plain text, or one JSON object per line."""
 
     file: Annotated[FilePath | None, Field(examples=["/var/log/sipherd.log"])] = None
-    """File to append to. Left out, lines go to stderr."""
+    """Log file to append to. If omitted, the log goes to stderr."""
 
 
 def _metrics_address(value: object) -> object:
@@ -157,7 +174,7 @@ def _metrics_address(value: object) -> object:
 
 def _figure(value: str) -> str:
     if not re.fullmatch(r"[A-Za-z][A-Za-z0-9_]{0,62}", value):
-        raise ValueError("is no name: use up to 63 letters, digits and _")
+        raise ValueError("is not a valid name: use up to 63 letters, digits and _")
     return value
 
 
@@ -173,12 +190,15 @@ class MetricSettings(Section):
         Takes("address"),
         Field(examples=["127.0.0.1:9090"]),
     ] = None
-    """Where `GET /metrics` is answered, without a password: let only the scraper reach it."""
+    """Listening address for `GET /metrics` and `GET /health`. There is no authentication, so
+    restrict access to it.
+    """
 
     counters: Annotated[
         tuple[FigureName, ...],
         Field(max_length=bounds.FIGURES, examples=[["from_abroad"]]),
         LIVE,
     ] = ()
-    """Figures of the policy's own, which `count("from_abroad")` raises: the statistic
-    `policy:from_abroad`."""
+    """Custom counters for the policy: `count("from_abroad")` increments the statistic
+    `policy:from_abroad`.
+    """

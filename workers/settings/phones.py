@@ -12,61 +12,77 @@ LONGEST_EXPIRES = 2**32 - 1
 
 
 class LocationSettings(Section):
-    """The location table, which holds the registrations."""
+    """The location table, which stores registrations."""
 
     capacity: Annotated[Whole, Field(ge=16, le=100_000_000)] = 100_000
-    """Phones (addresses-of-record) that fit, 600 bytes each on disk and in memory. A full table
-    answers 503. The next start takes a change over, if the records fit."""
+    """Maximum number of addresses of record (AoRs), 600 bytes each on disk and in memory. When the
+    table is full, new registrations get 503. A change takes effect at the next start, if the
+    existing records fit.
+    """
 
     sharing_tag: StrictStr = ""
-    """One of `[cluster] tags`: its active node lets registrations expire on the second, the others
-    some seconds later. Empty: each node does so for its own."""
+    """One of `[cluster] tags`. The node on which it is active expires registrations on time; the
+    others follow a few seconds later. Empty: each node expires its own registrations.
+    """
 
 
 class RegistrarSettings(Section):
-    """Limits for REGISTER requests: `min_expires` ≤ `default_expires` ≤ `max_expires`."""
+    """Registrar. The expiry settings must satisfy `min_expires` ≤ `default_expires` ≤
+    `max_expires`.
+    """
 
     default_expires: Annotated[WholeSeconds, Field(ge=1, le=LONGEST_EXPIRES), LIVE] = 3_600
-    """Granted to a phone that names no time."""
+    """Expiry granted if the REGISTER requests none."""
 
     min_expires: Annotated[WholeSeconds, Field(ge=0, le=LONGEST_EXPIRES), LIVE] = 60
-    """For a shorter time see `short_expires`."""
+    """Minimum expiry. `short_expires` determines how shorter requests are handled."""
 
     max_expires: Annotated[WholeSeconds, Field(ge=1, le=LONGEST_EXPIRES), LIVE] = 7_200
-    """A longer time is cut to this."""
+    """Maximum expiry. Longer requests are reduced to it."""
 
     nat_expires: Annotated[WholeSeconds, Field(ge=0, le=LONGEST_EXPIRES), LIVE] = 0
-    """The longest for phones behind a NAT; 60 to 120 bring them back soon after their NAT or a site
-    has lost them. 0: as for others."""
+    """Maximum expiry for contacts behind NAT. With 60 to 120 they re-register soon after a NAT
+    mapping or a site is lost. 0: use `max_expires`.
+    """
 
     max_contacts: Annotated[Whole, Field(ge=1, le=32), LIVE] = 10
-    """Contacts of one user. When a phone moves, its old contact goes first."""
+    """Maximum number of contacts per AoR. When a phone changes its address, its old contact is
+    replaced first.
+    """
 
     expires_jitter: Annotated[Fraction, Field(ge=0, le=0.5), LIVE] = 0.1
-    """Share by which a grant is shortened at random, so that phones do not come back together.
-    Never below `min_expires`."""
+    """Maximum fraction by which the granted expiry is shortened at random, to spread out
+    re-registrations. The result is never below `min_expires`.
+    """
 
     when_full: Annotated[Literal["refuse", "replace"], LIVE] = "refuse"
-    """One contact more than `max_contacts` gets 503, or replaces the oldest."""
+    """What happens to a contact beyond `max_contacts`: `refuse` responds with 503, `replace`
+    removes the oldest contact.
+    """
 
     retry_after: Annotated[WholeSeconds, Field(ge=0, le=86_400), LIVE] = 30
-    """Retry-After in a 503 to a REGISTER."""
+    """Retry-After value in a 503 response to a REGISTER."""
 
     short_expires: Annotated[Literal["refuse", "raise"], LIVE] = "refuse"
-    """Less than `min_expires` gets 423, or is raised silently, as OpenSIPS does, for phones that do
-    not understand 423."""
+    """What happens to an expiry below `min_expires`: `refuse` responds with 423; `raise` increases
+    it silently, as OpenSIPS does, for phones that do not handle 423.
+    """
 
     path_mode: Annotated[Literal["lazy", "strict", "off", "none"], LIVE] = "lazy"
-    """Path (RFC 3327): `lazy` keeps it and shows it to phones that support it; `strict` refuses
-    phones that do not (420); `off` only keeps it; `none` ignores it."""
+    """Path support (RFC 3327). `lazy` stores Path and returns it to user agents that support it;
+    `strict` rejects user agents that do not (420); `off` stores it but never returns it; `none`
+    ignores it.
+    """
 
     cseq_delay: Annotated[WholeSeconds, Field(ge=0, le=3_600), LIVE] = 20
-    """How long a REGISTER with the Call-ID and CSeq of the last one counts as its repetition. Later
-    it gets 500."""
+    """How long a REGISTER with the same Call-ID and CSeq as the previous one is treated as a
+    retransmission. After that it gets 500.
+    """
 
     match_call_id: StrictBool = False
-    """Tell contacts apart by Call-ID as well (OpenSIPS' `matching_mode` 1). A phone that restarts
-    then keeps its old contact until that expires."""
+    """Match contacts by Call-ID as well as by URI (OpenSIPS' `matching_mode` 1). After a phone
+    restarts, its old binding then remains until it expires.
+    """
 
     @model_validator(mode="after")
     def _ordered(self) -> Self:
@@ -76,12 +92,13 @@ class RegistrarSettings(Section):
 
 
 class NatSettings(Section):
-    """NAT keepalives for registered phones."""
+    """NAT traversal."""
 
     ping: Annotated[WholeSeconds, Field(ge=0, le=3_600), LIVE] = 30
-    """Time between two OPTIONS to each phone behind a NAT; most NATs forget a silent one after 30
-    to 60. A phone that misses three is called last, and removed when its time is over. In a cluster
-    the active node pings. 0: no pings."""
+    """Interval between NAT keepalives (OPTIONS) to each contact behind NAT; most NATs drop an idle
+    mapping after 30 to 60 seconds. A contact that misses three is tried last, and is removed when
+    it expires. In a cluster, the active node sends the keepalives. 0: disabled.
+    """
 
 
 _PLAIN_TEXT = re.compile(r"[^\x00-\x1f\x7f\"\\]*")
@@ -89,7 +106,7 @@ _PLAIN_TEXT = re.compile(r"[^\x00-\x1f\x7f\"\\]*")
 
 def _realm(value: str) -> str:
     if not _PLAIN_TEXT.fullmatch(value):
-        raise ValueError("must have no quotes, backslashes or control characters")
+        raise ValueError("must not contain quotes, backslashes or control characters")
     return value
 
 
@@ -102,55 +119,71 @@ class AuthSettings(Section):
     """Digest authentication; see docs/authentication.md."""
 
     enabled: StrictBool = False
-    """With the shipped policy, REGISTERs and requests from our domains need a password."""
+    """With the default policy, require authentication for REGISTER and for requests from local
+    domains.
+    """
 
     realm: Annotated[StrictStr, Field(max_length=256), AfterValidator(_realm), LIVE] = ""
-    """One realm for all. Empty: the domain of the user."""
+    """Realm for all users. Empty: the user's domain."""
 
     algorithms: Annotated[tuple[DigestAlgorithm, ...], Field(min_length=1), LIVE] = (
         "SHA-256",
         "MD5",
     )
-    """Offered, the strongest first. Leave out those for which your table has no column: a phone
-    takes the strongest that it knows."""
+    """Digest algorithms to offer, strongest first. Omit those for which the `subscriber` table has
+    no hash column, because a phone picks the strongest that it supports.
+    """
 
     qop: Annotated[Literal["auth", "auth-int", "auth,auth-int"], LIVE] = "auth"
-    """`auth` protects the request line, `auth-int` the body as well, which few phones know."""
+    """Quality of protection: `auth` covers the method and URI; `auth-int` also covers the body, but
+    few phones support it.
+    """
 
     allow_rfc2069: Annotated[StrictBool, LIVE] = False
-    """Accept answers without qop, of very old phones. A nonce then serves one request."""
+    """Accept credentials without qop (RFC 2069), as very old phones send them. Such a nonce is
+    valid for one request.
+    """
 
     check_uri: Annotated[StrictBool, LIVE] = True
-    """The signed `uri` must be the Request-URI. Set false behind a proxy that rewrites it."""
+    """Require the digest `uri` to match the Request-URI. Disable this behind a proxy that rewrites
+    the Request-URI.
+    """
 
     nonce_lifetime: Annotated[WholeSeconds, Field(ge=5, le=86_400), LIVE] = 300
-    """How long a phone may use one nonce."""
+    """How long a nonce is valid."""
 
     bind_source: Annotated[StrictBool, LIVE] = False
-    """A nonce serves only the host that got it. Phones that change networks are asked more
-    often."""
+    """Accept a nonce only from the IP address that it was issued to. Phones that change networks
+    are then challenged more often.
+    """
 
     nonces: Annotated[Whole, Field(ge=100, le=100_000_000)] = 100_000
-    """Nonces in use, 50 bytes each: one per phone and `nonce_lifetime`."""
+    """Capacity of the nonce table, 50 bytes per entry. Allow one per phone and `nonce_lifetime`."""
 
     use_domain: Annotated[StrictBool, Field(examples=[True])] = True
-    """Tell users of several domains apart (OpenSIPS' `use_domain`). If neither this nor `enabled`
-    is set, a user who is not registered at one domain is looked for at the others."""
+    """Treat equal user names in different domains as different users (OpenSIPS' `use_domain`). If
+    neither this nor `enabled` is set, a user who is not registered in one domain is looked up in
+    the others.
+    """
 
     calculate_ha1: StrictBool = False
-    """Read the column `password`, not `ha1` (OpenSIPS' `calculate_ha1`)."""
+    """Use the plain-text `password` column instead of `ha1` (OpenSIPS' `calculate_ha1`)."""
 
     cache: Annotated[Whole, Field(ge=64, le=100_000_000)] = 100_000
-    """Answers of the database that are kept, 400 bytes each: at least one per user."""
+    """Capacity of the cache of database lookups, 400 bytes per entry. Allow at least one per
+    user.
+    """
 
     cache_ttl: Annotated[WholeSeconds, Field(ge=1, le=86_400), LIVE] = 600
-    """How long an answer holds. `auth_drop` forgets a changed password at once."""
+    """How long cached credentials are used. `auth_drop` removes them at once, for example after a
+    password change.
+    """
 
     negative_ttl: Annotated[WholeSeconds, Field(ge=1, le=86_400), LIVE] = 30
-    """The same for "no such user"."""
+    """How long the result "no such user" is cached."""
 
     stale_seconds: Annotated[WholeSeconds, Field(ge=1, le=31_536_000), LIVE] = 604_800
-    """The same while the database is away. At least `cache_ttl`."""
+    """How long cached credentials are used while the database is down. At least `cache_ttl`."""
 
     @model_validator(mode="after")
     def _ordered(self) -> Self:

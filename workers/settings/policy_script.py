@@ -78,10 +78,14 @@ class Script:
             if inspect.iscoroutine(begun := test()):
                 with closing(begun), suppress(StopIteration):
                     begun.send(None)
-                    raise RuntimeError("it waits, and nothing here could wake it")
+                    raise RuntimeError(
+                        "it awaits something that cannot complete during the self-test"
+                    )
         except (Exception, SystemExit) as error:
             name = self.namespace["__file__"]
-            raise ConfigError([f"{name}: self_test of the routing script: {error!r}."]) from error
+            raise ConfigError(
+                [f"{name}: self_test of the routing script failed: {error!r}."]
+            ) from error
 
     def let_go(self) -> bool:
         """Free a replaced script. Return False while a request is still running its handler.
@@ -106,15 +110,12 @@ def compile_script(path: Path) -> bytes:
         return marshal.dumps(compile(source_of(path), str(path), "exec"))
     except OSError as error:
         raise ConfigError(
-            [
-                f"The routing script {path} cannot be read: {error.strerror}. "
-                "[routing] script names another."
-            ]
+            [f"The routing script {path} cannot be read: {error.strerror}. Check [routing] script."]
         ) from None
     except (SyntaxError, ValueError) as error:
         line = getattr(error, "lineno", None) or 1
         raise ConfigError(
-            [f"{path}:{line}: the routing script is no valid Python: {error}."]
+            [f"{path}:{line}: the routing script is not valid Python: {error}."]
         ) from None
 
 
@@ -143,14 +144,16 @@ def run_script(code: bytes, path: Path) -> Script:
         raise ConfigError([f"{path}: the routing script has no `async def on_request(request)`."])
     on_reply = namespace.get("on_reply")
     if on_reply is not None and not inspect.isfunction(on_reply):
-        raise ConfigError([f"{path}: on_reply is no function."])
+        raise ConfigError([f"{path}: on_reply is not a function."])
     if inspect.iscoroutinefunction(on_reply):
         raise ConfigError(
-            [f"{path}: on_reply must be a plain `def`: a response cannot wait for anything."]
+            [f"{path}: on_reply must be a plain `def`: response handlers cannot await."]
         )
     script = Script(handler, on_reply, namespace, named_in(whole, namespace))
     if script.find_password is not None and not inspect.iscoroutinefunction(script.find_password):
-        raise ConfigError([f"{path}: find_password is no `async def`."])
+        raise ConfigError([f"{path}: find_password must be an `async def`."])
     if len(script.works) > SCRIPT_TIMERS:
-        raise ConfigError([f"{path}: more than {SCRIPT_TIMERS} functions have @every before them."])
+        raise ConfigError(
+            [f"{path}: more than {SCRIPT_TIMERS} functions are decorated with @every."]
+        )
     return script

@@ -34,7 +34,7 @@ def _service(value: str) -> str:
 
 def _team(value: str) -> str:
     if value and not _TEAM.fullmatch(value):
-        raise ValueError("is no team: Apple gives it 10 capitals and digits")
+        raise ValueError("is not an Apple team ID, which has 10 upper-case letters and digits")
     return value
 
 
@@ -47,52 +47,65 @@ def _key_file(value: Path) -> Path:
 
 def _apple_key(value: Path) -> Path:
     if not KEY_ID.fullmatch(value.name):
-        raise ValueError("must be named as Apple names it, AuthKey_ABC123DEFG.p8: that is its ID")
+        raise ValueError(
+            "must keep Apple's file name, such as AuthKey_ABC123DEFG.p8, which contains the key ID"
+        )
     return _key_file(value)
 
 
 class PushSettings(Section):
-    """Push notifications that wake mobile apps (RFC 8599); see docs/mobile.md."""
+    """Push notifications for mobile apps (RFC 8599); see docs/mobile.md."""
 
     url: Annotated[StrictStr, AfterValidator(web_url)] = ""
-    """The web server that sends pushes: it gets a POST for each. If neither this nor one of the
-    next two keys is set, nobody is woken."""
+    """URL of a push gateway, which receives one POST per notification. Push is disabled unless
+    this, `apple_key` or `google_account` is set.
+    """
 
     apple_key: Annotated[
         Annotated[FilePath, AfterValidator(_apple_key)] | None,
         Field(examples=["/etc/sipherd/AuthKey_ABC123DEFG.p8"]),
     ] = None
-    """A key of Apple's push service, which then gets pushes for `apns` and `apns.dev` directly.
-    Needs `pip install 'sipherd[push]'`."""
+    """Key file for the Apple Push Notification service (APNs). With it, notifications for `apns`
+    and `apns.dev` go directly to Apple. Needs `pip install 'sipherd[push]'`.
+    """
 
     apple_team: Annotated[StrictStr, AfterValidator(_team)] = ""
-    """The team that the key belongs to: apps of others are not told. Empty: that of the first app
-    for which Apple takes it."""
+    """Apple team ID of `apple_key`; apps of other teams get no notifications. Empty: the team of
+    the first app for which Apple accepts the key.
+    """
 
     google_account: Annotated[
         Annotated[FilePath, AfterValidator(_key_file)] | None,
         Field(examples=["/etc/sipherd/service-account.json"]),
     ] = None
-    """The same for Google and `fcm`: the JSON file of a service account."""
+    """JSON file of a Google service account. With it, notifications for `fcm` go directly to
+    Google.
+    """
 
     services: Annotated[
         tuple[Annotated[StrictStr, AfterValidator(_service)], ...],
         Field(min_length=1, max_length=16),
         LIVE,
     ] = ("apns", "apns.dev", "fcm", "webpush")
-    """What `url` can reach. An app with another `pn-provider` gets 555."""
+    """Push providers that `url` supports. A REGISTER with another `pn-provider` gets 555."""
 
     seconds: Annotated[WholeSeconds, Field(ge=3, le=30), LIVE] = 20
-    """How long a call waits for an app."""
+    """How long a call waits for the app to re-register after a push notification."""
 
     max_expires: Annotated[WholeSeconds, Field(ge=3_600, le=31_536_000), LIVE] = 604_800
-    """The longest registration of such apps, in place of `[registrar] max_expires`."""
+    """Maximum expiry of registrations with push parameters; replaces `[registrar] max_expires` for
+    them.
+    """
 
     calls: Annotated[Whole, Field(ge=16, le=1_000_000)] = 10_000
-    """Apps that may be waited for at the same time, 2 kB each. Of one more the caller hears 480."""
+    """Maximum number of apps that calls can wait for at the same time, 2 kB each. Above the limit,
+    the caller gets 480.
+    """
 
     at_once: Annotated[Whole, Field(ge=1, le=10_000)] = 2_000
-    """Pushes that may be under way to a service: as many as there are in the time that it takes."""
+    """Maximum number of concurrent requests to a push service. Allow the notifications per second
+    times the service's response time.
+    """
 
     @property
     def reached(self) -> tuple[str, ...]:

@@ -8,7 +8,9 @@ from workers.settings.declaration import LIVE
 from workers.settings.sections import Config
 from workers.settings.value_types import Section
 
-_CANNOT_CHANGE: Final = "cannot change while the server runs: restart it, or put the old value back"
+_CANNOT_CHANGE: Final = (
+    "cannot be changed while the server is running: restart it, or restore the old value"
+)
 
 TABLES: Final = "tables"  # each table has a file whose size depends on its capacity
 

@@ -29,14 +29,15 @@ DEFAULT_SCRIPT = default_script(Path(__file__).resolve().parents[1])
 
 
 class RoutingSettings(Section):
-    """The routing script (policy) and general routing settings."""
+    """The policy (routing script)."""
 
     script: Annotated[FilePath, AfterValidator(readable_file), LIVE] = DEFAULT_SCRIPT
-    """The Python file with `on_request`; see docs/policy.md."""
+    """Python file that defines `on_request`; see docs/policy.md."""
 
     answer_seconds: Annotated[WholeSeconds, Field(ge=0, le=3_600), LIVE] = 0
-    """How long a call may ring if the policy sets no `timeout`; then it ends with 408. 0: as long
-    as timer C."""
+    """Ring timeout for calls for which the policy sets no `timeout`; the caller then gets 408. 0:
+    only timer C applies.
+    """
 
     emergency: Annotated[tuple[EmergencyName, ...], Field(max_length=64), LIVE] = (
         "112",
@@ -44,27 +45,33 @@ class RoutingSettings(Section):
         "urn:service:sos",
         "esnet",
     )
-    """Marks of an emergency call: dialled numbers, service URNs (RFC 5031), namespaces of
-    Resource-Priority (RFC 4412). Overload control, rate limits and the flood guard let such calls
-    pass."""
+    """How emergency calls are recognised: dialled numbers, service URNs (RFC 5031) and
+    Resource-Priority namespaces (RFC 4412). These calls bypass overload control, rate limits and
+    flood protection.
+    """
 
 
 class ResolverSettings(Section):
-    """Host names of next hops (RFC 3263: NAPTR, SRV, then addresses). IPv6 addresses count if one
-    of `[listen] udp` is IPv6, IPv4 likewise."""
+    """DNS resolution of next hops (RFC 3263: NAPTR, SRV, then A and AAAA). An address family is
+    used only if `[listen] udp` has an address of that family.
+    """
 
     nameservers: Annotated[
         tuple[NameServer, ...], Field(max_length=8, examples=[["192.0.2.53", "[2001:db8::53]"]])
     ] = ()
-    """Name servers, all on the same port. Empty: those of `/etc/resolv.conf`. Its `search` list and
-    `/etc/hosts` count either way."""
+    """Name servers, all on the same port. Empty: those in `/etc/resolv.conf`. Its `search` list and
+    `/etc/hosts` apply in either case.
+    """
 
     timeout_seconds: Annotated[Seconds, Field(ge=0.1, le=10)] = 1.0
-    """Time for one name server before the next is asked. A search ends after five times this."""
+    """Timeout for one name server before the next is tried. A whole lookup times out after five
+    times this value.
+    """
 
     failover_seconds: Annotated[Seconds, Field(ge=0.5, le=32)] = 4.0
-    """How long a next hop may say nothing before the next address of its name is tried, unless the
-    policy sets `silence`."""
+    """Response timeout for a next hop before its next DNS address is tried, unless the policy sets
+    `silence`.
+    """
 
     @model_validator(mode="after")
     def _one_port(self) -> Self:
@@ -74,14 +81,15 @@ class ResolverSettings(Section):
 
 
 class LookupSettings(Section):
-    """The process that performs HTTP requests for the policy."""
+    """The lookups process, which makes HTTP requests for the policy."""
 
     enabled: StrictBool = False
-    """For `http_get` and `http_post`; `[push]` and `[webhook]` switch it on by themselves. Needs
-    `pip install 'sipherd[lookups]'`."""
+    """Enable `http_get` and `http_post`. `[push]` and `[webhook]` start the process automatically.
+    Needs `pip install 'sipherd[lookups]'`.
+    """
 
     at_once: Annotated[Whole, Field(ge=1, le=10_000)] = 100
-    """Questions at the same time. One more fails at once."""
+    """Maximum number of concurrent HTTP requests. Further ones fail immediately."""
 
     answer_bytes: Annotated[Bytes, Field(ge=256, le=65_536)] = 16_384
-    """A larger answer counts as a failure."""
+    """Maximum size of an HTTP response. A larger one counts as a failure."""

@@ -24,11 +24,12 @@ TableName = Annotated[StrictStr, AfterValidator(_name)]
 
 
 class TableSettings(Section):
-    """A key-value table for the policy; see docs/policy.md#tables."""
+    """A shared key-value table for the policy; see docs/policy.md#tables."""
 
     seconds: Annotated[WholeSeconds, Field(ge=0, le=315_360_000), LIVE] = 3_600
-    """How long a record lives, counted from its making; 0: for ever."""
+    """Lifetime of a record, counted from its creation. 0: records never expire."""
 
     capacity: Annotated[Whole, Field(ge=1, le=10_000_000)] = 10_000
-    """Records that fit, some 300 bytes each and 8 MB at least. One more takes the place of one that
-    ends soon (`sipherd:tables_full`)."""
+    """Maximum number of records, about 300 bytes each and at least 8 MB in total. When the table is
+    full, a new record replaces one that expires soon (`sipherd:tables_full`).
+    """

@@ -60,7 +60,7 @@ def usual(section: type[AnySection]) -> Any:
 
 
 class Config(Section):
-    """The whole configuration. `path` is the file that it was read from."""
+    """The complete configuration. `path` is the file that it was read from."""
 
     node: Alone[NodeSettings] = usual(NodeSettings)
     listen: Alone[ListenSettings] = usual(ListenSettings)

@@ -30,9 +30,11 @@ from workers.settings.value_types import (
 
 class StorageSettings(Section):
     """Databases; see docs/storage.md. A URL is `sqlite:///file`,
-    `mysql://user:password@host/database` for MariaDB and MySQL, `postgresql://…`, or for
-    registrations alone `redis://:password@host/0`, with `%25`, `%40`, `%3A`, `%2F` for a `%`, `@`,
-    `:`, `/` in the password. `env:NAME` and `file:NAME` take it from elsewhere."""
+    `mysql://user:password@host/database` (MariaDB and MySQL), `postgresql://…` or, for
+    registrations only, `redis://:password@host/0`. In a password, write `%`, `@`, `:` and `/` as
+    `%25`, `%40`, `%3A` and `%2F`. `env:NAME` and `file:NAME` read the URL from an environment
+    variable or a file.
+    """
 
     urls: Annotated[
         tuple[DatabaseUrl, ...],
@@ -44,38 +46,47 @@ class StorageSettings(Section):
             examples=[["sqlite:///var/sipherd.db"]],
         ),
     ] = ("sqlite:///var/sipherd.db",)
-    """The most wanted first. If you name one, the tables `domain`, `address` and `dbaliases` are
-    read. The default counts once something asks for a database."""
+    """Database URLs in order of preference. If set, the tables `domain`, `address` and `dbaliases`
+    are read. The default is used only if another setting needs a database.
+    """
 
     mode: Mode = NO_DB
-    """When registrations are written; see docs/storage.md#modes. With `redis://` the default is
-    `full-sharing-cachedb-cluster`."""
+    """When registrations are written to the database; see docs/storage.md#modes. With `redis://`
+    the default is `full-sharing-cachedb-cluster`.
+    """
 
     use_domain: StrictBool = True
-    """Rows of `location` name the domain. False next to an OpenSIPS whose usrloc has `use_domain`
-    0: users of the first of `[node] domains` then have rows without one."""
+    """Store the domain in `location` rows. Set this to false to share the table with an OpenSIPS
+    whose usrloc has `use_domain` 0: users of the first of `[node] domains` are then stored without
+    a domain.
+    """
 
     policy: Policy = "failover"
-    """How several databases are used; see docs/storage.md#several-databases."""
+    """How multiple databases are used; see docs/storage.md#several-databases."""
 
     interval_seconds: Annotated[Seconds, Field(ge=0.1, le=3_600)] = 10.0
-    """Time between two writes of write-back."""
+    """Interval between writes in write-back mode."""
 
     wait_seconds: Annotated[Seconds, Field(ge=0.1, le=30)] = 3.0
-    """How long an answer may wait for the database before it becomes a 503."""
+    """How long a response may wait for the database before 503 is sent instead."""
 
     parked: Annotated[Whole, Field(ge=1, le=1_000_000)] = 20_000
-    """Answers that may wait in one worker, 2 kB each. One more becomes a 503 at once."""
+    """Maximum number of responses per worker that wait for the database, 2 kB each. Further
+    requests get 503 immediately.
+    """
 
     list_bytes: Annotated[Bytes, Field(ge=4_096, le=1 << 30)] = 1 << 20
-    """Room for the table `domain`, and the same for `address` and for `dialplan`."""
+    """Shared memory for each of the tables `domain`, `address` and `dialplan`."""
 
     @model_validator(mode="after")
     def _sensible(self) -> Self:
         if len(set(self.urls)) != len(self.urls):
-            raise ValueError("urls names a database twice")
+            raise ValueError("urls lists a database twice")
         if self.mode == SQL_ONLY and self.policy == "parallel":
-            raise ValueError("mode sql-only keeps nothing to bring a second database up to date")
+            raise ValueError(
+                "mode sql-only supports only one database: it keeps no copy from which to update "
+                "a second one"
+            )
         if not self.is_shared:
             if self.mode == FULL_SHARING:
                 raise ValueError(f"mode {FULL_SHARING} needs a key-value store: redis://host")
@@ -83,11 +94,13 @@ class StorageSettings(Section):
         if "mode" not in self.model_fields_set:
             return self.model_copy(update={"mode": FULL_SHARING})
         if self.mode == NO_DB:
-            raise ValueError(f"mode {NO_DB} would keep nothing in redis://, which is for phones")
+            raise ValueError(
+                f"mode {NO_DB} stores no registrations, which is all that redis:// is used for"
+            )
         if self.mode not in MIRRORED:
             raise ValueError(
-                f"mode {self.mode} needs SQL: with redis:// every server keeps all phones in "
-                f"memory as well, in mode {FULL_SHARING}"
+                f"mode {self.mode} needs an SQL database: with redis://, use mode {FULL_SHARING}, "
+                "in which every server also keeps all registrations in memory"
             )
         return self
 
@@ -106,86 +119,103 @@ class DialogSettings(Section):
     """Dialog tracking; see docs/dialogs.md."""
 
     enabled: StrictBool = False
-    """Track calls: for limits of calls, call records, lifetimes and gateways with a capacity."""
+    """Track dialogs. Required for concurrent call limits, CDRs, maximum call durations and gateway
+    capacities.
+    """
 
     automatic: Annotated[StrictBool, LIVE] = True
-    """Track every call that the policy record-routes. False: only those for which it says
-    `create_dialog()`."""
+    """Track every call that the policy record-routes. If false, only calls for which it calls
+    `create_dialog()` are tracked.
+    """
 
     capacity: Annotated[Whole, Field(ge=16, le=50_000_000)] = 20_000
-    """Calls at a time, with those that have just ended, 1.5 kB each, and as many busy lamps, 0.6 kB
-    each."""
+    """Maximum number of dialogs, including those that have just ended, 1.5 kB each. The same limit
+    applies to BLF subscriptions, 0.6 kB each.
+    """
 
     when_full: Annotated[Literal["relay", "refuse"], LIVE] = "relay"
-    """One call more goes on untracked, or gets 503. Limits of profiles hold only with `refuse`."""
+    """What happens to a new call when the table is full: `relay` forwards it untracked, `refuse`
+    responds with 503. Profile limits are guaranteed only with `refuse`.
+    """
 
     default_timeout: Annotated[WholeSeconds, Field(ge=1, le=31_536_000), LIVE] = 43_200
-    """The longest that a call may last."""
+    """Maximum call duration."""
 
     delete_delay: Annotated[WholeSeconds, Field(ge=0, le=3_600), LIVE] = 5
-    """How long an ended call is remembered for late messages."""
+    """How long an ended dialog is kept to match late messages."""
 
     late_requests: Annotated[Literal["refuse", "relay"], LIVE] = "refuse"
-    """Requests for an ended call, except BYE and ACK, get 481, or go on."""
+    """What happens to requests other than BYE and ACK in an ended dialog: `relay` forwards them,
+    `refuse` responds with 481.
+    """
 
     renegotiate: Annotated[StrictBool, LIVE] = False
-    """Who is moved by a command makes a new offer; see docs/dialogs.md#by-a-command."""
+    """When a management command transfers a call, request a new SDP offer from the transferee; see
+    docs/dialogs.md#by-a-command.
+    """
 
     sharing_tag: StrictStr = ""
-    """One of `[cluster] tags`; see docs/cluster.md#who-acts-sharing-tags."""
+    """One of `[cluster] tags`. The node on which it is active sends pings, enforces timeouts and
+    writes CDRs; see docs/cluster.md#who-acts-sharing-tags.
+    """
 
     lamps_show_callers: Annotated[StrictBool, LIVE] = False
-    """Busy lamps also show who is at the other side, and by which names a phone can take the
-    call."""
+    """Include the remote party, and the dialog identifiers needed for call pickup, in BLF
+    notifications.
+    """
 
     options_ping_interval: Annotated[WholeSeconds, Field(ge=1, le=86_400), LIVE] = 30
-    """Time between two OPTIONS to a side with flag `P` or `p`."""
+    """Interval between in-dialog OPTIONS pings (dialog flag `P` for the caller, `p` for the
+    callee).
+    """
 
     reinvite_ping_interval: Annotated[WholeSeconds, Field(ge=1, le=86_400), LIVE] = 300
-    """The same for re-INVITEs (`R`, `r`)."""
+    """Interval between re-INVITE pings (dialog flag `R` for the caller, `r` for the callee)."""
 
     race_condition_timeout: Annotated[WholeSeconds, Field(ge=1, le=3_600), LIVE] = 5
-    """After an answer that crossed a CANCEL, time until the call is ended (flag `E`)."""
+    """Delay before a call is ended whose 2xx crossed a CANCEL (dialog flag `E`)."""
 
     db_mode: DialogMode = NONE
-    """When calls that are up are written to a database; see docs/storage.md#calls."""
+    """When established dialogs are written to the database; see docs/storage.md#calls."""
 
     db_update_period: Annotated[WholeSeconds, Field(ge=1, le=86_400)] = 60
-    """Time between two writes of `delayed`."""
+    """Interval between writes when `db_mode` is `delayed`."""
 
     hash_size: Annotated[Whole, Field(ge=1, le=1 << 24)] = 4_096
-    """The `hash_size` of an OpenSIPS that shares the table `dialog`."""
+    """The `hash_size` of an OpenSIPS server that shares the `dialog` table."""
 
     cdr_file: Annotated[FilePath | None, Field(examples=["/var/spool/sipherd/cdr.jsonl"])] = None
-    """Gets a line of JSON for every ended call; see docs/dialogs.md#call-detail-records."""
+    """CDR file, which gets one JSON line per ended call; see
+    docs/dialogs.md#call-detail-records.
+    """
 
     cdr_tables: StrictBool = False
-    """Ended calls also get a row in the tables `acc` or `missed_calls` of each database in
-    `[storage]`."""
+    """Also write CDRs to the table `acc` or `missed_calls` of each database in `[storage]`."""
 
     cdr_variables: Annotated[
         tuple[StrictStr, ...], Takes("name"), Field(max_length=32, examples=[["account"]])
     ] = ()
-    """Variables of calls that these lines show."""
+    """Dialog variables to include in CDRs."""
 
     profiles: Annotated[
         tuple[ProfileName, ...], Field(max_length=32, examples=[["caller", "trunk"]])
     ] = ()
-    """Sets of calls that a policy counts by a value, such as the caller (OpenSIPS'
-    `profiles_with_value`)."""
+    """Dialog profiles that count calls per value, such as per caller (OpenSIPS'
+    `profiles_with_value`).
+    """
 
     profiles_no_value: Annotated[
         tuple[ProfileName, ...], Field(max_length=32, examples=[["outbound"]])
     ] = ()
-    """Sets of calls without a value."""
+    """Dialog profiles without a value."""
 
     @model_validator(mode="after")
     def _distinct(self) -> Self:
         names = self.profiles + self.profiles_no_value
         if len(set(names)) != len(names):
-            raise ValueError("profiles and profiles_no_value name a profile twice")
+            raise ValueError("profiles and profiles_no_value list a profile twice")
         if self.cdr_tables and self.cdr_file is None:
-            raise ValueError("cdr_tables needs cdr_file, which it is filled from")
+            raise ValueError("cdr_tables needs cdr_file, from which the tables are filled")
         return self
 
     @property

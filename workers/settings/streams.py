@@ -28,7 +28,7 @@ def page_in(value: str) -> str:
     Raise ValueError for a value that could never match.
     """
     if "*" in value:
-        raise ValueError("has a wildcard: list each page, or leave origins empty for all")
+        raise ValueError("has a wildcard: list each origin, or leave origins empty to allow all")
     if value.lower() == "null" or value.lower().startswith("file:"):
         return value
     scheme, _, rest = value.strip().rpartition("://")
@@ -38,7 +38,7 @@ def page_in(value: str) -> str:
     except ValueError:
         host = ""
     if not host:
-        raise ValueError('names no page: write "https://phone.example.com"')
+        raise ValueError('is not a web origin: write "https://phone.example.com"')
     host = f"[{host}]" if ":" in host else host
     usual = {"ws": "http", "wss": "https"}.get(parts.scheme, parts.scheme)
     is_usual = not port or port == DEFAULT_PORTS.get(usual)
@@ -68,41 +68,49 @@ def _usual_connections() -> int:
 
 
 class StreamSettings(Section):
-    """Connections by TCP, TLS and WebSocket; see docs/transports.md#bounds."""
+    """TCP, TLS and WebSocket connections; see docs/transports.md#bounds."""
 
     processes: Annotated[Whole, Field(ge=1, le=4)] = 1
-    """Processes for connections. One serves some 50,000 phones on TLS."""
+    """Number of processes that handle connections. One serves about 50,000 phones over TLS."""
 
     connections: Annotated[Whole, Field(ge=1, le=MOST_CONNECTIONS)] = Field(
         default_factory=_usual_connections, examples=[100_000]
     )
-    """Connections of one process. Left out: the limit of open files less 1,000, at most 100,000."""
+    """Maximum number of connections per process. If omitted, the open file limit minus 1,000, at
+    most 100,000.
+    """
 
     per_source: Annotated[Whole, Field(ge=1, le=MOST_CONNECTIONS)] = 256
-    """Connections of one IPv4 address or IPv6 /64."""
+    """Maximum number of connections from one IPv4 address or IPv6 /64."""
 
     trusted: Annotated[tuple[NetworkAddress, ...], Field(max_length=256)] = ()
-    """Sources without that bound, such as an office behind one address."""
+    """Networks that are exempt from `per_source`, such as an office behind one address."""
 
     proxies: Annotated[tuple[NetworkAddress, ...], Field(max_length=256)] = ()
-    """Balancers whose connections begin with the PROXY protocol, version 1 or 2, and web servers
-    that tell a browser's address by X-Forwarded-For."""
+    """Trusted proxies: load balancers that send the PROXY protocol (version 1 or 2), and web
+    servers that pass the client address in X-Forwarded-For.
+    """
 
     origins: Annotated[tuple[Origin, ...], Takes("URL")] = ()
-    """Web pages whose scripts may connect, such as `"https://phone.example.com"`. Empty: all."""
+    """Origins that may open WebSocket connections, such as `"https://phone.example.com"`. Empty:
+    any origin.
+    """
 
     handshakes: Annotated[Whole, Field(ge=1, le=10_000)] = 64
-    """Handshakes of TLS or WebSocket at a time. Others wait in the kernel's queue."""
+    """Maximum number of concurrent TLS or WebSocket handshakes. Further connections wait in the
+    kernel's accept queue.
+    """
 
     udp_bytes: Annotated[Whole, Field(ge=0, le=65_535), Takes("bytes")] = 1_300
-    """A larger request to a carrier goes by TCP first, see
-    docs/transports.md#how-phones-are-reached. 0: UDP carries any size."""
+    """Requests to a carrier that exceed this size are tried over TCP first; see
+    docs/transports.md#how-phones-are-reached. 0: use UDP for any size.
+    """
 
     unsent_bytes: Annotated[Bytes, Field(ge=65_536, le=1 << 26)] = 1 << 18
-    """Bytes that may wait for one phone to read. Beyond, it is disconnected."""
+    """Maximum unsent data per connection. A peer that exceeds it by not reading is disconnected."""
 
     memory_mb: Annotated[Whole, Field(ge=64, le=1_048_576), Takes("MiB")] = 4_096
-    """Memory that one process may take. A phone on TLS takes some 17 kB."""
+    """Memory limit per process. A TLS connection takes about 17 kB."""
 
     @property
     def mistakes(self) -> list[str]:
@@ -117,51 +125,61 @@ class StreamSettings(Section):
 
 
 class CertificatePair(Section):
-    """The paths of a certificate chain and its private key."""
+    """A certificate chain and its private key."""
 
     certificate: ReadableFile
     key: ReadableFile | None = None
 
 
 class TlsSettings(Section):
-    """TLS certificates, versions and ciphers; see docs/transports.md."""
+    """TLS certificates and options; see docs/transports.md."""
 
     certificate: Annotated[ReadableFile | None, Field(examples=["/etc/sipherd/fullchain.pem"])] = (
         None
     )
-    """Certificate with its chain, in PEM form, for clients that ask for no name or an unknown
-    one."""
+    """Default certificate chain in PEM format, used if the client sends no server name (SNI) or an
+    unknown one.
+    """
 
     key: Annotated[ReadableFile | None, Field(examples=["/etc/sipherd/privkey.pem"])] = None
-    """Its key, without a password. Left out, it is in the same file."""
+    """Private key of `certificate`, without a passphrase. If omitted, it is read from the
+    certificate file.
+    """
 
     more: Annotated[
         tuple[CertificatePair, ...],
         Takes("pair"),
         Field(max_length=256, examples=[[{"certificate": "rsa.pem", "key": "rsa.key"}]]),
     ] = ()
-    """Further pairs: for other names, or an RSA certificate for old phones."""
+    """Additional certificates with their keys: for other server names, or an RSA certificate for
+    old phones.
+    """
 
     minimum_version: Literal["1.0", "1.1", "1.2", "1.3"] = "1.2"
-    """The oldest TLS that is spoken."""
+    """Minimum TLS version."""
 
     ciphers: StrictStr = "DEFAULT:@SECLEVEL=1"
-    """OpenSSL's list. The default admits desk phones of 2015. TLS 1.0 needs
-    `"ALL:!aNULL:!eNULL:@SECLEVEL=0"`."""
+    """OpenSSL cipher list. The default supports desk phones from 2015. TLS 1.0 needs
+    `"ALL:!aNULL:!eNULL:@SECLEVEL=0"`.
+    """
 
     client_ca: Annotated[ReadableFile | None, Field(examples=["trunks.pem"])] = None
-    """Authorities that vouch for trunks. Clients are asked for a certificate, and may have none."""
+    """CA certificates for verifying trunks that connect to this server. Clients are asked for a
+    certificate, but it is optional.
+    """
 
     server_ca: Annotated[ReadableFile | None, Field(examples=["carriers.pem"])] = None
-    """Authorities that vouch for servers we call. Left out: the system's."""
+    """CA certificates for verifying servers on outgoing connections. If omitted, the system's trust
+    store is used.
+    """
 
     verify_servers: StrictBool = True
-    """A server's certificate must be valid for the domain that was called."""
+    """On outgoing connections, require a server certificate that is valid for the target domain."""
 
     @model_validator(mode="after")
     def _whole(self) -> Self:
         if self.certificate is None and (self.key is not None or self.more):
-            raise ValueError("needs certificate, the one that is shown where none is asked for")
+            raise ValueError("needs certificate, the default for clients that send no server name")
         return self
 
     @property

@@ -15,12 +15,12 @@ from workers.settings.text_files import read_text
 from workers.settings.toml_lines import find_lines, line_of
 
 RUNTIME_DIR: Final = "var"
-LINES: Final = "a line is a [section], a name = value or a # comment"
+LINES: Final = "each line must be a [section], a name = value pair or a # comment"
 ADVICE: Final = {
     "Invalid statement": LINES,
     "Expected '=' after a key in a key/value pair": LINES,
-    "Invalid value": "text needs quotes, and a switch is true or false",
-    "Cannot overwrite a value": "the setting stands there twice",
+    "Invalid value": "strings need quotes, and booleans are true or false",
+    "Cannot overwrite a value": "the setting appears twice",
     "Expected newline or end of document after a statement": "only a # comment may follow a value",
 }
 
@@ -33,7 +33,9 @@ def text_of(path: Path) -> str:
         raise ConfigError([f"{path}: cannot be read: {error.strerror}."]) from None
     except UnicodeDecodeError as error:
         line = error.object.count(b"\n", 0, error.start) + 1
-        raise ConfigError([f"{path}:{line}: this is not UTF-8 text: save it as UTF-8."]) from None
+        raise ConfigError(
+            [f"{path}:{line}: the file is not valid UTF-8: save it as UTF-8."]
+        ) from None
 
 
 def data_of(path: Path, text: str) -> dict[str, Any]:
@@ -58,7 +60,7 @@ def runtime_dir(path: Path) -> Path:
     value = node.get("runtime_dir", RUNTIME_DIR) if isinstance(node, dict) else RUNTIME_DIR
     if not isinstance(value, str):
         line = line_of(find_lines(text), ("node", "runtime_dir"))
-        raise ConfigError([f"{path}:{line}: [node] runtime_dir must be the name of a folder."])
+        raise ConfigError([f"{path}:{line}: [node] runtime_dir must be a directory path."])
     # like the server, resolve .. without following symlinks
     return Path(os.path.normpath(path.parent / value))
 
@@ -79,15 +81,15 @@ def _syntax_mistake(path: Path, reason: str, text: str) -> str:
     lines = text.split("\n")
     if place[2] is None:
         last = len(lines) - text.endswith("\n")
-        return f"{path}:{last}: this is not TOML: {place[1]}."
+        return f"{path}:{last}: invalid TOML: {place[1]}."
     found = lines[int(place[2]) - 1][int(place[3]) - 1 :][:1]
     if not found.isascii():
-        advice = f"{_named(found)} may stand only in quotes and comments"
+        advice = f"{_named(found)} is allowed only in quotes and comments"
     elif place[1].startswith("Cannot declare"):
-        advice = "make one section of the two"
+        advice = "merge the two sections"
     else:
         advice = ADVICE.get(place[1], "")
-    return f"{path}:{place[2]}: this is not TOML: {place[1]}{advice and f'; {advice}'}."
+    return f"{path}:{place[2]}: invalid TOML: {place[1]}{advice and f'; {advice}'}."
 
 
 def _named(character: str) -> str:

@@ -15,12 +15,12 @@ def collector(value: str) -> str:
     """Normalize a HEP collector to "transport:address:port". Raise ValueError if invalid."""
     transport, _, address = value.partition(":")
     if transport not in TRANSPORTS:
-        raise ValueError('must be as "udp:192.0.2.70:9060" or "tcp:192.0.2.70:9060"')
+        raise ValueError('must have the form "udp:192.0.2.70:9060" or "tcp:192.0.2.70:9060"')
     return f"{transport}:{parse_endpoint(address, HEP_PORT)}"
 
 
 class TraceSettings(Section):
-    """SIP message tracing to Homer (HEP); see docs/tracing.md."""
+    """SIP tracing to Homer or another HEP collector; see docs/tracing.md."""
 
     hep: Annotated[
         Annotated[StrictStr, AfterValidator(collector)] | None,
@@ -28,7 +28,7 @@ class TraceSettings(Section):
         Field(examples=["udp:192.0.2.70:9060"]),
         LIVE,
     ] = None
-    """The collector that gets them, by HEP 3 over UDP or TCP."""
+    """Collector that receives a copy of every SIP message, as HEP 3 over UDP or TCP."""
 
     longest_seconds: Annotated[WholeSeconds, Field(ge=10, le=604_800), LIVE] = 3_600
-    """After this a trace ends that a command has begun."""
+    """Maximum duration of a trace that was started with `trace_start`."""

@@ -57,17 +57,17 @@ def parse_endpoint(value: object, default_port: int = SIP_PORT) -> Endpoint:
     if isinstance(value, Endpoint):
         return value
     if not isinstance(value, str):
-        raise ValueError('must be text such as "192.0.2.1:5060"')
+        raise ValueError('must be a string such as "192.0.2.1:5060"')
     host, port = _split_endpoint(value, default_port)
     try:
         address = ipaddress.ip_address(host)
     except ValueError:
         raise ValueError(
-            f'is no address: write "192.0.2.1:{default_port}" or "[2001:db8::1]:{default_port}", '
-            "not a name"
+            f'is not an IP address: write "192.0.2.1:{default_port}" or '
+            f'"[2001:db8::1]:{default_port}", not a host name'
         ) from None
     if address.is_unspecified and default_port in LISTENED:
-        raise ValueError("stands for any address, but Via needs one to name: list the addresses")
+        raise ValueError("is a wildcard address, but Via needs a specific one: list each address")
     if address.is_multicast or address == BROADCAST or "%" in host:
         raise ValueError("must be a unicast address without a zone")
     return Endpoint(str(address), port)
@@ -81,9 +81,9 @@ def _listen_address(default_port: int, value: object) -> Endpoint:
     listener = parse_endpoint(own.strip(), default_port)
     known = parse_endpoint(advertised.strip(), listener.port)
     if ipaddress.ip_address(known.host).is_unspecified:
-        raise ValueError("is known to others by no address that they could send to")
+        raise ValueError("has a wildcard as its advertised address")
     if (":" in known.host) != (":" in listener.host):
-        raise ValueError("is known to others by an address of the other family")
+        raise ValueError("has an advertised address of a different IP family")
     return Endpoint(listener.host, listener.port, known)
 
 
@@ -91,7 +91,7 @@ def _split_endpoint(value: str, default_port: int) -> tuple[str, int]:
     bracketed = re.fullmatch(r"\[([^\[\]]*)\](?::(\d+))?", value)
     plain = bracketed or re.fullmatch(r"([^:\[\]]*)(?::(\d+))?", value)
     if plain is None:
-        raise ValueError('is no address: write "192.0.2.1:5060" or "[2001:db8::1]:5060"')
+        raise ValueError('is not an IP address: write "192.0.2.1:5060" or "[2001:db8::1]:5060"')
     port = int(plain[2] or default_port)
     if not 0 < port < 65_536:
         raise ValueError("has a port outside 1 to 65535")
@@ -108,7 +108,7 @@ def _network(value: object) -> Network:
     try:
         return ipaddress.ip_network(value if isinstance(value, str) else "")
     except ValueError:
-        raise ValueError('is no network: write "10.0.0.0/8" or "2001:db8::/32"') from None
+        raise ValueError('is not a network: write "10.0.0.0/8" or "2001:db8::/32"') from None
 
 
 def _domain(value: str) -> str:
@@ -119,13 +119,15 @@ def _domain(value: str) -> str:
 
 def _emergency_name(value: str) -> str:
     if not _EMERGENCY.fullmatch(value.lower()):
-        raise ValueError('is no number, no "urn:service:…" and no namespace such as "esnet"')
+        raise ValueError(
+            'must be a number, a "urn:service:…" or a Resource-Priority namespace such as "esnet"'
+        )
     return value.lower()
 
 
 def _profile_name(value: str) -> str:
     if not _PROFILE.fullmatch(value):
-        raise ValueError("is no name of a profile: 1 to 31 letters, digits, and _ . -")
+        raise ValueError("is not a valid profile name: use 1 to 31 letters, digits, and _ . -")
     return value
 
 
@@ -133,7 +135,7 @@ def _path(value: object, info: ValidationInfo) -> Path:
     if isinstance(value, Path):
         return value
     if not isinstance(value, str) or not value or "\0" in value:
-        raise ValueError("must be the name of a file or folder")
+        raise ValueError("must be a file or directory path")
     folder: Path = info.context["folder"] if info.context else Path.cwd()
     return Path(os.path.normpath(folder.joinpath(value).absolute()))
 
@@ -161,7 +163,7 @@ def possible_folder(value: Path) -> Path:
     """Return the path if it is a directory or does not exist yet, else raise ValueError."""
     try:
         if value.exists() and not value.is_dir():
-            raise ValueError("is not a folder")
+            raise ValueError("is not a directory")
     except OSError as error:
         raise ValueError(f"cannot be read: {error.strerror}") from None
     return value

@@ -37,7 +37,7 @@ def key_of(secret: str) -> bytes:
         key = b""
     if not secret.startswith(KEY_MARK) or len(key) < 16:
         raise ValueError(
-            "must be whsec_ and at least 16 bytes in base64: `openssl rand -base64 32`"
+            "must be whsec_ followed by at least 16 bytes in base64: `openssl rand -base64 32`"
         )
     return key
 
@@ -49,26 +49,31 @@ def _secret(value: str) -> str:
 
 
 class WebhookSettings(Section):
-    """Event notifications by HTTP POST; see docs/webhook.md."""
+    """Event delivery by webhook; see docs/webhook.md."""
 
     url: Annotated[
         Secret,
         AfterValidator(web_url),
         Field(repr=False, examples=["https://user:password@example.com/events"]),
     ] = ""
-    """Where events are sent. Needs `pip install 'sipherd[lookups]'`. `"env:NAME"` and `"file:NAME"`
-    take it from elsewhere."""
+    """URL to which events are posted. Needs `pip install 'sipherd[lookups]'`. `"env:NAME"` and
+    `"file:NAME"` read it from an environment variable or a file.
+    """
 
     secret: Annotated[
         Secret, AfterValidator(_secret), Field(repr=False, examples=["env:SIPHERD_WEBHOOK"]), LIVE
     ] = ""
-    """The key of the signatures: `whsec_` and 16 bytes or more in base64. Empty: none is sent."""
+    """Signing key: `whsec_` followed by at least 16 bytes in base64. Empty: requests are not
+    signed.
+    """
 
     events: Annotated[tuple[EventName, ...], Field(min_length=1), LIVE] = EVENTS
-    """Which ones."""
+    """Event types to send."""
 
     batch: Annotated[Whole, Field(ge=1, le=1_000), LIVE] = 100
-    """Most events of one request."""
+    """Maximum number of events per request."""
 
     queue_bytes: Annotated[Bytes, Field(ge=1 << 20, le=1 << 30)] = 1 << 26
-    """The size of the file in which events wait. When it is full, the oldest is lost."""
+    """Size of the file that queues undelivered events. When it is full, the oldest events are
+    dropped.
+    """

@@ -152,7 +152,7 @@ class CallRecords:
             except BadStatement as error:
                 self._due[database] = now + REFUSED_S
                 self._child.log.error(
-                    "call detail records wait", database=database.name, reason=error
+                    "cannot write CDRs, will retry", database=database.name, reason=error
                 )
             except (OSError, Unavailable):
                 continue

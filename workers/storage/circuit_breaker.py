@@ -112,7 +112,7 @@ class Reachable:
         recovered after a mere read.
         """
         if self._is_told and (changed or not self._takes_no_changes):
-            self.log.notice("database is back", database=self.name)
+            self.log.notice("database is up again", database=self.name)
             self._is_told = self._takes_no_changes = False
         self.breaker.succeeded()
         self._probe = None
@@ -125,7 +125,7 @@ class Reachable:
         self._takes_no_changes |= changing
         if not self._is_told:
             self._is_told = True
-            self.log.error("database is away", database=self.name, error=self.last_error)
+            self.log.error("database is down", database=self.name, error=self.last_error)
         self.drop_connection()
         self._probe = None
         self.breaker.failed(time.monotonic())

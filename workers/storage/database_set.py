@@ -86,7 +86,7 @@ class DatabaseSet:
         if self.policy == "round-robin" and rotate:
             self._turn = (self._turn + 1) % len(order)
             order = order[self._turn :] + order[: self._turn]
-        reason = Unavailable("no database may be asked")
+        reason = Unavailable("no database is available")
         for database in order:
             try:
                 return ask(database)

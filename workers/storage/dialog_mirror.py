@@ -144,7 +144,7 @@ class DialogMirror(Mirror):
     def _take_over_one(self, record: DialogRecord, row: Row) -> bool:
         now = int(time.time())
         if record.version > version_at(now + CLOCK_LEAD_S):
-            raise CorruptRecord("a row of dialog comes from a clock that is wrong")
+            raise CorruptRecord("the dialog row has a version from the future: check the clocks")
         while record.state in STORED:
             payload, stamp = self.table.snapshot(record.key)
             floor = 0

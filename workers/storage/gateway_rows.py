@@ -83,10 +83,10 @@ class Reader:
         def take(row: Row) -> None:
             number, entry = read(row)
             if entry.name in names:
-                raise ValueError(f"there is another gateway {entry.name}")
+                raise ValueError(f"duplicate gateway {entry.name}")
             entry = entry._replace(socket=self._socket(table, row, entry.socket))
             if len(self._names) >= GATEWAYS and entry.name not in self._names:
-                raise ValueError(f"there is room for {GATEWAYS:,} gateways and carriers")
+                raise ValueError(f"the limit of {GATEWAYS:,} gateways and carriers is reached")
             self._names.add(entry.name)
             names.add(entry.name)
             found[number].append(entry)
@@ -167,9 +167,9 @@ class Reader:
             number = count_in(row, "set_id")
             said = [engine_in(each, number) for each in str(row["socket"] or "").split()]
             if not said:
-                raise ValueError("socket names no engine")
+                raise ValueError("socket lists no media relay")
             if len(found) + len(said) > ENGINES:
-                raise ValueError(f"there is room for {ENGINES} media engines")
+                raise ValueError(f"the limit of {ENGINES} media relays is reached")
             found.extend(said)
 
         self._each("rtpengine", rows, take)
@@ -198,7 +198,7 @@ class Reader:
         """
         known, missing = listed
         if missing:
-            reason = f"gwlist names {', '.join(missing)}, which there is not"
+            reason = f"gwlist refers to unknown {', '.join(missing)}"
             if not known:
                 raise ValueError(reason)
             self.losses.append(RowMistake(table, number_of(row), reason))
@@ -228,7 +228,7 @@ def dispatcher(row: Row) -> tuple[Number, GatewayEntry]:
     # like sipherd's weights, rweight is relative to the gateways that are up
     weight = given.get("rweight") or given.get("weight")
     if str(weight).startswith(FROM_FREESWITCH):
-        raise ValueError("a weight that FreeSWITCH tells is not read: give a number")
+        raise ValueError("weights reported by FreeSWITCH are not supported: use a number")
     return number_in(row, "setid"), GatewayEntry(
         named(name),
         uri_in(row, "destination"),
@@ -247,10 +247,12 @@ def balanced(row: Row) -> tuple[Number, GatewayEntry]:
     """Parse a `load_balancer` row. The call limit is the smallest resource capacity."""
     resources = words(row, "resources")
     if FROM_FREESWITCH in resources:
-        raise ValueError("a capacity that FreeSWITCH tells is not read: give a number of calls")
+        raise ValueError(
+            "capacities reported by FreeSWITCH are not supported: use a number of calls"
+        )
     capacities = [part.partition("=")[2].strip() for part in resources.split(";") if part.strip()]
     if not capacities or not all(each.isdigit() and int(each) > 0 for each in capacities):
-        raise ValueError(f"resources {resources!r} name no capacity: write pstn=30")
+        raise ValueError(f"resources {resources!r} has no valid capacity: write pstn=30")
     return number_in(row, "group_id"), GatewayEntry(
         f"lb{row['id']}",
         uri_in(row, "dst_uri"),
@@ -315,7 +317,9 @@ def probing_in(row: Row) -> int:
         return ASKED_ALWAYS
     mode = number_in(row, "probe_mode")
     if mode not in PROBE_MODES:
-        raise ValueError(f"probe_mode {mode} is none: 0 never, 1 while it is down, 2 always")
+        raise ValueError(
+            f"probe_mode {mode} is invalid: use 0 (never), 1 (while down) or 2 (always)"
+        )
     return PROBE_MODES[mode]
 
 
@@ -339,7 +343,7 @@ def groups_in(row: Row) -> list[Number]:
     """Parse the `groupid` column of a rule or user into a list of group ids."""
     groups = [whole(each, 0, "groupid", LARGEST_GROUP) for each in parts_of(row["groupid"])]
     if not groups:
-        raise ValueError("groupid names no group")
+        raise ValueError("groupid is empty")
     return groups
 
 
@@ -362,13 +366,13 @@ def prefix_in(row: Row, column: str) -> str:
         return digits
     if _NAME.fullmatch(text):
         return text
-    raise ValueError(f"{column} {text!r} can be no begin of a number: write digits alone")
+    raise ValueError(f"{column} {text!r} is not a valid number prefix: use digits only")
 
 
 def named(name: str) -> str:
     """Return the gateway name if it is valid, otherwise raise ValueError."""
     if not 0 < len(name.encode()) <= GATEWAY_NAME_BYTES or not name.isprintable():
-        raise ValueError(f"{name!r} is no name of a gateway")
+        raise ValueError(f"{name!r} is not a valid gateway name")
     return name
 
 
@@ -399,7 +403,9 @@ def login_in(row: Row, column: str) -> str:
     """Return a username column, rejecting a number that a spreadsheet has rounded."""
     name = words(row, column)
     if _CUT.fullmatch(name):
-        raise ValueError(f"{column} {name!r} is a number without its last digits: write all")
+        raise ValueError(
+            f"{column} {name!r} looks like a number truncated by a spreadsheet: enter all digits"
+        )
     return name
 
 
@@ -417,7 +423,7 @@ def count_in(row: Row, column: str) -> int:
     """Return a column as a non-negative integer, or 0 if it is empty."""
     number = number_in(row, column)
     if number < 0:
-        raise ValueError(f"{column} {number} is less than 0")
+        raise ValueError(f"{column} {number} is negative")
     return number
 
 
@@ -427,7 +433,7 @@ def whole(value: Any, otherwise: int, column: str, most: int = MOST) -> int:
     if not text:
         return otherwise
     if not text.lstrip("+-").isdecimal() or abs(int(text)) >= most:
-        raise ValueError(f"{column} {text!r} is no whole number below {most:,}")
+        raise ValueError(f"{column} {text!r} is not an integer below {most:,}")
     return int(text)
 
 
@@ -448,5 +454,5 @@ def socket_in(text: str, listeners: Listeners | None) -> str:
         known = [each for each in known if each.host == wanted.host]
         wanted = known[0] if len(known) == 1 else wanted
     if wanted not in known:
-        raise NotOurs(f"socket {text!r} is none of [listen] {transport}")
+        raise NotOurs(f"socket {text!r} is not in [listen] {transport}")
     return str(wanted) if transport == "udp" else f"{wanted};transport={transport}"

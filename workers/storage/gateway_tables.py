@@ -160,7 +160,7 @@ class GatewayTables:
             except Unavailable:
                 continue
             except (BadStatement, ShmError) as error:
-                self._child.log.error("gateways not read", reason=error)
+                self._child.log.error("cannot load gateways", reason=error)
                 break
             finally:
                 database.close()
@@ -181,7 +181,7 @@ class GatewayTables:
         for loss in reader.losses[:TOLD]:
             self._child.log.warning("gateway row used in part", **loss._asdict())
         self._child.log.info(
-            "gateways read",
+            "gateways loaded",
             gateways=read.gateways,
             prefixes=len(read.rules),
             ignored=len(reader.mistakes),
@@ -263,7 +263,7 @@ def faulty_rows(url: str, config: Config) -> list[str]:
             reader = read_tables(connection, described, config.listen.by_transport).reader
             left_out += reader.mistakes
             losses = reader.losses
-        said = [f"{table} {row} is left out: {reason}" for table, row, reason in left_out]
+        said = [f"{table} {row} is ignored: {reason}" for table, row, reason in left_out]
         return said + [f"{table} {row}: {reason}" for table, row, reason in losses]
 
     return with_database(url, look)

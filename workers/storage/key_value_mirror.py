@@ -95,7 +95,7 @@ class SharedRecords(FollowedTable[bytes]):
         finally:
             for key in beside:
                 self.known.pop(key, None)  # so that the next write reads them again
-        raise Unavailable("others write the same records all the time")
+        raise Unavailable("too many concurrent writes to the same records")
 
     def _is_lacking(self, key: bytes, document: bytes, beside: dict[bytes, bytes]) -> bool:
         """Merge a stored document into the table. Return True if the store may lack local data."""
@@ -157,7 +157,11 @@ class SharedRecords(FollowedTable[bytes]):
         theirs = record_in(document)
         now = int(time.time())
         if theirs is not None and CODEC.newest(theirs) >= version_at(now + WRONG_CLOCK_S):
-            self.refuse("row not loaded", key, ValueError("it comes from a clock that is wrong"))
+            self.refuse(
+                "row not loaded",
+                key,
+                ValueError("its version is from the future: check the clocks"),
+            )
             theirs = None
         ours = self.table.snapshot(key)[0] if theirs is None else self._merge(key, theirs, now)
         if document:

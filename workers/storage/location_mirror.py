@@ -106,7 +106,7 @@ class Removals:
         if reason != self._reason:
             self._reason = reason
             self.child.log.warning(
-                "removals not shared", reason=reason, remedy="sipherd db upgrade"
+                "cannot share deleted registrations", reason=reason, remedy="sipherd db upgrade"
             )
 
     def write(self, connection: Connection, removed: list[Tombstone]) -> None:
@@ -373,7 +373,9 @@ class LocationMirror(Mirror):
     def take_over(self, rows: list[Row]) -> int:
         """Merge loaded rows into each AoR's record. Return the number of changed records."""
         if rows and isinstance(rows[0]["expires"], datetime):  # OpenSIPS 2.2, version 1011
-            raise self.unusable(BadSchema("location.expires is a date: sipherd db check"))
+            raise self.unusable(
+                BadSchema("location.expires is a date column: run `sipherd db check`")
+            )
         found: dict[bytes, list[Loaded]] = {}
         for row in rows:
             key, binding = self.reader.binding(row)

@@ -59,16 +59,19 @@ def contacts(connection: Connection, config: Config) -> Iterator[str]:
         yield f'{len(rows)} contacts are not loaded with [storage] mode = "{NO_DB}"'
     without = sum(not row.domain for row in rows)
     if without and config.storage.use_domain:
-        yield f"{without} contacts have no domain: [storage] use_domain = false leaves it out too"
+        yield f"{without} contacts have no domain: set [storage] use_domain = false to omit it too"
     elif len(rows) > without and not config.storage.use_domain:
-        yield f"{len(rows) - without} contacts have a domain: [storage] use_domain = true"
+        yield f"{len(rows) - without} contacts have a domain: set [storage] use_domain = true"
     most = max(Counter((row.username, row.domain) for row in rows).values(), default=0)
     if most > settings.max_contacts:
-        yield f"a user has {most} contacts: [registrar] max_contacts = {most}"
+        yield f"a user has {most} contacts: set [registrar] max_contacts = {most}"
     short = sum(0 < _lifetime(row) % ZONE_STEP_S < settings.min_expires for row in rows)
     if short and settings.short_expires == "refuse":
         wish = f"less than {settings.min_expires} s"
-        yield f'{short} phones register for {wish} and get 423: [registrar] short_expires = "raise"'
+        yield (
+            f"{short} phones register for {wish} and would get 423: set [registrar] short_expires "
+            '= "raise"'
+        )
 
 
 def _lifetime(row: Any) -> int:
@@ -89,8 +92,8 @@ def calls(connection: Connection, config: Config) -> Iterator[str]:
     rows = [row for row in _rows(connection, *columns) if not version_of(row._mapping)]
     if rows and not settings.is_stored:
         yield (
-            f"{len(rows)} calls are up, and end unseen: "
-            '[dialog] enabled = true, db_mode = "realtime"'
+            f"{len(rows)} established calls would not be tracked: set [dialog] enabled = true, "
+            'db_mode = "realtime"'
         )
     fitting = [
         1 << bits
@@ -101,7 +104,7 @@ def calls(connection: Connection, config: Config) -> Iterator[str]:
     ]
     if rows and fitting and settings.hash_size not in fitting:
         size = USUAL_HASH if USUAL_HASH in fitting else fitting[0]
-        yield f"OpenSIPS has another table of dialogs: [dialog] hash_size = {size}"
+        yield f"OpenSIPS uses a different dialog hash size: set [dialog] hash_size = {size}"
     used = {
         (name.partition(b"/")[0].decode(errors="replace"), bool(value))
         for row in rows
@@ -111,11 +114,11 @@ def calls(connection: Connection, config: Config) -> Iterator[str]:
         declared = settings.profiles if has_value else settings.profiles_no_value
         if settings.is_stored and name not in declared:
             where = "profiles" if has_value else "profiles_no_value"
-            yield f'calls are in the profile {name}: [dialog] {where} = [..., "{name}"]'
+            yield f'calls are in the profile {name}: set [dialog] {where} = [..., "{name}"]'
     ours = {str(each) for each in config.listen.udp}
     foreign = {str(row.caller_sock) for row in rows if str(row.caller_sock).startswith("udp:")}
     for socket in sorted(each for each in foreign if each[4:] not in ours):
-        yield f'calls came in at {socket}: [listen] udp = [..., "{socket[4:]}"]'
+        yield f'calls came in at {socket}: set [listen] udp = [..., "{socket[4:]}"]'
 
 
 def users(connection: Connection, config: Config) -> Iterator[str]:
@@ -124,7 +127,7 @@ def users(connection: Connection, config: Config) -> Iterator[str]:
     plain = select(func.count()).where(table.ha1 == "", table.password != "")
     count = connection.execute(plain).scalar_one()
     if count and not config.auth.calculate_ha1:
-        yield f"{count} users have a plain password alone: [auth] calculate_ha1 = true"
+        yield f"{count} users have only a plain-text password: set [auth] calculate_ha1 = true"
 
 
 def _text(value: Any) -> bytes:

@@ -34,7 +34,7 @@ class MortalConnection(psycopg.Connection[Any]):
             if self.pgconn.transaction_status != TransactionStatus.ACTIVE:
                 raise  # not a timeout: the server responded or the connection ended
             self.pgconn.finish()
-            raise psycopg.OperationalError(f"no answer within {self.longest_s} s") from None
+            raise psycopg.OperationalError(f"no response within {self.longest_s} s") from None
 
 
 def make_engine(

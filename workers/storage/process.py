@@ -101,7 +101,9 @@ class Arrivals:
         came = [str(each) for each, is_here in here.items() if is_here > self._here.get(each, True)]
         self._here = here
         if came:
-            self._child.log.info("address came", address=came[0], remedy="the rows are read again")
+            self._child.log.info(
+                "virtual IP acquired", address=came[0], remedy="reloading from the database"
+            )
             self._read_again()
 
     def _read_again(self) -> None:
@@ -434,7 +436,7 @@ class StorageProcess:
         changes = self.reader.take(NOTES, int(now * 1_000))
         self.stores.note(changes)
         if self.reader.overrun:
-            self.child.log.notice("changes missed", remedy="the whole table is compared")
+            self.child.log.notice("change ring overrun", remedy="comparing the whole table")
             self.reader.resume()
             self.stores.note_all()
         if len(changes) < NOTES:

@@ -75,7 +75,9 @@ class ProvisionedTable:
         ]
         key = KEYS.get(name) or next(iter(unique), None) or identity
         if not key or not set(key) <= set(columns) or not identity:
-            raise SipherdError(f"table {name} has no key by which two databases know a row")
+            raise SipherdError(
+                f"table {name} has no unique key that identifies a row across databases"
+            )
         self.name = name
         self.key = list(key)
         self.is_unique = name not in KEYS

@@ -266,7 +266,7 @@ class ProvisionedRows:
                     return self._answer(records, bucket)
                 for record in found[bucket]:
                     if (length := size_of(record)) > LONGEST_BYTES:
-                        reason = f"the rows of {record.key} are too long to be told"
+                        reason = f"the rows of {record.key} are too large to replicate"
                         self._refuse(record.table, number_of(record.table, record.key), reason)
                         continue
                     size += length
@@ -370,7 +370,7 @@ class ProvisionedRows:
         """Log a table or record that cannot be replicated, once only."""
         if (table, number) not in self._refused:
             self._refused.add((table, number))
-            self.log.error("row not shared", table=table, reason=reason)
+            self.log.error("row not replicated", table=table, reason=reason)
 
     def close(self) -> None:
         """Close the database connections."""
@@ -485,7 +485,7 @@ class RowThread:
             except Unavailable:
                 self._rest(RETRY_S)
             except BadStatement as error:
-                self._log.error("rows not shared", reason=error)
+                self._log.error("table replication failed", reason=error)
                 self._rest(FUTILE_S)
 
     def _rest(self, seconds: float) -> None:
@@ -499,7 +499,7 @@ class RowThread:
         now = time.monotonic()
         if now >= self._look_at:
             if changes := self._rows.look(wall_ms()):
-                self._say("rows written here", changes)
+                self._say("local row changes detected", changes)
                 self._tell_at = 0.0
             took = time.monotonic() - now
             self._look_at = now + max(LOOK_S, SHARE * took)
@@ -514,12 +514,12 @@ class RowThread:
         try:
             kind, mark, said = decode(message)
         except ValueError as error:
-            self._log.debug("message about rows unreadable", node=node, reason=error)
+            self._log.debug("invalid table replication message", node=node, reason=error)
             return
         if mark != self._mark:
             if node not in self._strangers:
                 self._strangers.add(node)
-                self._log.error("node shares other tables", node=node)
+                self._log.error("node replicates different tables", node=node)
             return
         self._strangers.discard(node)
         if kind == TOLD and isinstance(said, int):
@@ -548,7 +548,7 @@ class RowThread:
         if answer.following:  # the peer prepares the next batch meanwhile
             self._ask(node, answer.following)
         if changes := self._rows.take(answer):
-            self._say("rows of another node", changes, node=node)
+            self._say("rows received from node", changes, node=node)
         if answer.following:
             return
         # Any remaining difference is for the peer to fetch, or was rejected here.

@@ -163,7 +163,9 @@ def faults_in(told: dict[str, Any]) -> list[str]:
     found = []
     policy = str(told.get("maxmemory_policy", NOEVICTION))
     if policy != NOEVICTION:
-        found.append(f"maxmemory-policy is {policy}, which drops phones: it must be {NOEVICTION}")
+        found.append(
+            f"maxmemory-policy is {policy}, which can evict registrations: it must be {NOEVICTION}"
+        )
     if told.get("cluster_enabled"):
-        found.append("it is part of a Redis Cluster: a server with replicas is needed")
+        found.append("Redis Cluster is not supported: use a primary with replicas")
     return found

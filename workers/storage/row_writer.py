@@ -65,5 +65,5 @@ def compiled(statement: ClauseElement, dialect: Dialect) -> tuple[str, list[str]
     made = statement.compile(dialect=dialect)
     names = getattr(made, "positiontup", None)
     if not names:
-        raise ValueError(f"{dialect.driver} does not take values by their position")
+        raise ValueError(f"{dialect.driver} does not support positional parameters")
     return str(made), list(names)

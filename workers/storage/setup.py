@@ -65,17 +65,17 @@ def make_trigger(connection: Connection) -> list[str]:
     # the trigger would make every password change fail
     if missing := [name for name in OTHERS if name not in have]:
         return [
-            f"trigger {NAME} not made, for subscriber lacks {missing[0]}:"
-            " `sipherd db upgrade` makes both"
+            f"trigger {NAME} not created, because subscriber lacks {missing[0]}: "
+            "`sipherd db upgrade` adds both"
         ]
     try:
         connection.exec_driver_sql(statement_for(kind))
     except SQLAlchemyError as error:
         return [
-            f"trigger {NAME} not made, so that a password that OpenSIPS' tools change is still good"
-            f" by its stronger hashes: {sentence(error)}"
+            f"trigger {NAME} not created, so after OpenSIPS' tools change a password, the old one "
+            f"remains valid with the SHA hashes: {sentence(error)}"
         ]
-    return [f"trigger {NAME} made"]
+    return [f"trigger {NAME} created"]
 
 
 def statement_for(kind: str) -> str:
@@ -136,7 +136,7 @@ def check(url: str) -> list[str]:
 def with_database(url: str, work: Callable[[Connection], list[str]]) -> list[str]:
     """Run `work` in one transaction, converting database errors to SipherdError."""
     if (file := _sqlite_file(url)) and not file.exists():
-        raise SipherdError(f"{file} is not there yet: `sipherd db create` makes it")
+        raise SipherdError(f"{file} does not exist: create it with `sipherd db create`")
     engine = make_engine(make_url(url), longest_s=LONGEST_CHANGE_S)
     try:
         with engine.begin() as connection:
@@ -162,7 +162,7 @@ def _made(url: str) -> str:
                 file.touch(0o640)  # not world-readable, because it holds passwords
                 _give_to_owner_of_folder(file)
         except OSError as error:
-            raise SipherdError(f"{file} cannot be made: {error.strerror}") from None
+            raise SipherdError(f"{file} cannot be created: {error.strerror}") from None
     return url
 
 
@@ -180,7 +180,7 @@ def _create(connection: Connection) -> list[str]:
     for table in made:
         if table in schema.VERSIONS:
             _set_version(connection, table)
-    return [f"table {table.name} made" for table in made]
+    return [f"table {table.name} created" for table in made]
 
 
 def _upgrade(connection: Connection) -> list[str]:
@@ -195,7 +195,7 @@ def _upgrade(connection: Connection) -> list[str]:
     for index in schema.location.indexes:
         if index.name not in names:
             index.create(connection)
-            done.append(f"index {index.name} of location made")
+            done.append(f"index {index.name} of location created")
     return done
 
 
@@ -208,7 +208,7 @@ def _enter_versions(connection: Connection) -> list[str]:
         least = schema.FORMER_VERSIONS.get(table, number)
         if table.name in have - unfit and told.get(table.name, 0) < least:
             _set_version(connection, table)
-            done.append(f"table {table.name} entered as version {number}")
+            done.append(f"table {table.name} set to version {number}")
     return done
 
 
@@ -273,10 +273,10 @@ def _unfit_columns(connection: Connection) -> list[tuple[Table, str]]:
 
 def _unfit(kind: TypeEngine[Any], wanted: TypeEngine[Any]) -> str:
     if isinstance(wanted, Integer | Float):
-        return "" if isinstance(kind, Numeric | Integer | Float) else "holds no numbers"
+        return "" if isinstance(kind, Numeric | Integer | Float) else "is not numeric"
     width, least = getattr(kind, "length", None), getattr(wanted, "length", None) or LONG_TEXT
     if isinstance(wanted, String) and width is not None and width < least:
-        return f"has room for {width} characters, not for {least}"
+        return f"holds {width} characters but needs {least}"
     return ""
 
 
@@ -291,7 +291,7 @@ def _set_version(connection: Connection, table: Table) -> None:
         )
 
 
-HOW_TO_COMPARE: Final = "pass the other node's rows on: ssh NODE sipherd db rows | sipherd db diff"
+HOW_TO_COMPARE: Final = "pipe in the other node's rows: ssh NODE sipherd db rows | sipherd db diff"
 
 Records = dict[tuple[str, str], str]  # (table, key) -> checksum
 
@@ -323,7 +323,9 @@ def read_listing(lines: Iterable[str]) -> Records:
         table, _, rest = line.partition(" ")
         key, _, said = rest.rpartition(" ")
         if not key.startswith("[") or len(said) != 16:
-            raise SipherdError(f'"{line[:60]}" is no line of `sipherd db rows`: {HOW_TO_COMPARE}')
+            raise SipherdError(
+                f'"{line[:60]}" is not output of `sipherd db rows`: {HOW_TO_COMPARE}'
+            )
         found[table, key] = said
     return found
 
@@ -335,9 +337,9 @@ def differences(here: Records, there: Records) -> list[str]:
         table, key = record
         name = " ".join(map(str, orjson.loads(key)))
         if record not in there:
-            found.append(f"{table} {name}: only here")
+            found.append(f"{table} {name}: only on this node")
         elif record not in here:
-            found.append(f"{table} {name}: only there")
+            found.append(f"{table} {name}: only on the other node")
         elif here[record] != there[record]:
             found.append(f"{table} {name}: differs")
     return found

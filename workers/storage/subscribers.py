@@ -32,9 +32,11 @@ def parse_user(user: str, domains: Sequence[str]) -> tuple[str, str]:
         name, domain = domain, domains[0]
     domain = (ours.home_of(domain.lower().encode()) or plain_domain(domain.encode())).decode()
     if not name or not domain or len(user.encode()) > AOR_BYTES:
-        raise SipherdError(f'"{user}" is no user: write alice@example.com')
+        raise SipherdError(f'"{user}" is not a valid user: write alice@example.com')
     if any(character in name + domain for character in '"\\ ') or not (name + domain).isprintable():
-        raise SipherdError(f'"{user}" has a character that no phone could send')
+        raise SipherdError(
+            f'"{user}" contains a character that is not allowed in a SIP user name or domain'
+        )
     return name, domain
 
 
@@ -47,7 +49,7 @@ def add_user(
     """
     secret = password.encode()
     if not 0 < len(secret) <= PASSWORD_BYTES:
-        raise SipherdError(f"a password has 1 to {PASSWORD_BYTES} bytes")
+        raise SipherdError(f"a password must have 1 to {PASSWORD_BYTES} bytes")
     hashes = hashes_of(name, domain, realm, secret)
     if is_kept:
         hashes["password"] = password
@@ -57,7 +59,9 @@ def add_user(
         for missing in hashes.keys() - columns:  # other schema versions lack some of these columns
             del hashes[missing]
         if other := _taken_for(connection, name, domain):
-            raise SipherdError(f"the database cannot tell {name}@{domain} from {other}@{domain}")
+            raise SipherdError(
+                f"the database cannot distinguish {name}@{domain} from {other}@{domain}"
+            )
         chosen = _is_user(name, domain)
         if connection.execute(update(schema.subscriber).where(chosen).values(hashes)).rowcount:
             return [f"{name}@{domain} has a new password"]

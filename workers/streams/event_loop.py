@@ -204,7 +204,7 @@ class StreamLoop(OpenConnections):
         except (ssl.SSLError, BadMessage) as error:
             self.counters.add(ids.STREAMS_GREETINGS_FAILED, 1)
             self.write(connection, self.taken(connection))
-            self.close(connection, error.reason or "no TLS")
+            self.close(connection, error.reason or "TLS error")
             return
         answer = self.taken(connection)
         self.write(connection, answer)
@@ -384,7 +384,7 @@ class StreamLoop(OpenConnections):
                 self.watch(connection)
         if connection.unsent and len(connection.unsent) > self.admission.bounds.unsent_bytes:
             self.counters.add(ids.STREAMS_STUCK, 1)
-            self.close(connection, "it does not read")
+            self.close(connection, "peer is not reading")
 
     def put(self, connection: Connection, data: bytes) -> bytes:
         """Write to the socket and return the bytes that it did not accept."""
@@ -399,12 +399,12 @@ class StreamLoop(OpenConnections):
         """Handle a writable socket: complete an outbound connect, or write buffered data."""
         if connection.state == CONNECTING:
             if failure(connection.fd):
-                self.close(connection, "nobody answers there")
+                self.close(connection, "connection attempt failed")
                 return
             try:
                 connection.state = self.greeter.answered(connection)
             except (ValueError, ssl.SSLError):  # the name from a Via may be invalid
-                self.close(connection, "TLS cannot ask for that name")
+                self.close(connection, "invalid TLS server name")
                 return
             if connection.state == OPEN:
                 self.greeted(connection)
@@ -427,7 +427,7 @@ class StreamLoop(OpenConnections):
     def hear_end(self, connection: Connection) -> None:
         """Handle end of input. The peer may have only half-closed and still expect responses."""
         if connection.has_ended:  # second event: the peer has closed both directions
-            self.close(connection, "closed by the other side")
+            self.close(connection, "closed by the peer")
             return
         connection.has_ended = True
         self.leave(connection)
@@ -442,7 +442,7 @@ class StreamLoop(OpenConnections):
         if not connection.is_waiting and not (
             connection.state == OPEN and self.is_awaited(connection)
         ):
-            self.close(connection, "closed by the other side")
+            self.close(connection, "closed by the peer")
 
     def look_at(self, connection: Connection, matter: int, now: float) -> None:
         """Handle a connection's partial message, handshake or idle check timer."""
@@ -450,11 +450,11 @@ class StreamLoop(OpenConnections):
             return
         if matter == MESSAGE:
             if connection.begun_at and now - connection.begun_at >= MESSAGE_S:
-                self.close(connection, "a message did not end")
+                self.close(connection, "timeout on incomplete message")
             return
         if matter == GREETING:
             if connection.state != OPEN:
-                self.close(connection, "it took too long to begin")
+                self.close(connection, "handshake timeout")
             return
         if connection.has_ended:
             self.leave(connection)

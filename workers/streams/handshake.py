@@ -118,7 +118,7 @@ class Greeter:
         connection.add(upgrade.answer)
         connection.state = OPEN  # so that the HTTP response is written
         if not done:
-            raise BadMessage("no WebSocket that speaks SIP")
+            raise BadMessage("not a SIP WebSocket handshake")
         connection.upgrade = None
         connection.frames = FrameReader()
         return upgrade.rest

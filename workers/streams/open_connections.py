@@ -101,7 +101,9 @@ class OpenConnections(Owner):
         counted_as = source_at(peer.sockaddr)
         if self.admission.is_full or not self.admission.enter(counted_as):
             self.counters.add(ids.STREAMS_REFUSED, 1)
-            self.log.warning("connection refused", source=peer.hostport, open=self.admission.open)
+            self.log.warning(
+                "connection limit reached", source=peer.hostport, open=self.admission.open
+            )
             os.close(fd)
             return None
         slot = self.free.pop() if self.free else len(self.slots)
@@ -148,14 +150,14 @@ class OpenConnections(Owner):
                 self.greeted(connection)
                 self.quiet[connection] = None
         while len(self.quiet) > self.admission.bounds.connections // 10:
-            self.close(next(iter(self.quiet)), "it says nothing, and others wait")
+            self.close(next(iter(self.quiet)), "too many idle connections")
 
     def rename(self, connection: Connection, named: Address) -> None:
         """Set the client address that a load balancer reported; BadMessage if over limit."""
         counted_as = source_at(named.sockaddr)
         if not self.admission.enter(counted_as):
             self.counters.add(ids.STREAMS_REFUSED, 1)
-            raise BadMessage("too many connections of this source", 503)
+            raise BadMessage("too many connections from this source", 503)
         self.admission.leave(connection.counted_as)
         source = connection.source
         connection.counted_as = counted_as

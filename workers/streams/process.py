@@ -87,9 +87,9 @@ class StreamsProcess:
         try:
             self.loop.greeter = self.greeter(self.child)
         except (SipherdError, OSError) as error:
-            self.child.log.error("certificate not renewed", reason=error)
+            self.child.log.error("cannot reload certificate", reason=error)
             return
-        self.child.log.notice("certificate renewed", days_left=self.tell_days())
+        self.child.log.notice("certificate reloaded", days_left=self.tell_days())
 
     def keep_out(self) -> None:
         """Close the connections of sources that the flood guard has banned, and reject new ones."""

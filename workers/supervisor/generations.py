@@ -145,7 +145,7 @@ class Generations:
         self.leaving.append(coming)
         self.coming, self.failure, self.wanted = None, reason, len(self.serving.slots)
         coming.endpoints = ()
-        self._log.error("workers abandoned", generation=coming.number, reason=reason)
+        self._log.error("new workers aborted", generation=coming.number, reason=reason)
         self._dismiss(coming, self._system.now())
         self._resources.give_back(self._endpoints())
 
@@ -193,7 +193,7 @@ class Generations:
         old.step, old.deadline = GenerationStep.DRAINING, deadline
         new.step, new.deadline = GenerationStep.SERVING, FOREVER
         self.serving, self.coming = new, None
-        self._log.notice("workers serve", generation=new.number, workers=len(new.slots))
+        self._log.notice("workers serving", generation=new.number, workers=len(new.slots))
 
     # -- timers ------------------------------------------------------------------------------------
 
@@ -212,10 +212,12 @@ class Generations:
         if self.wanted == len(self.serving.slots) or not self.idle:
             return
         try:
-            self.renew(f"{self.wanted} are wanted", self.wanted, self.serving.endpoints)
+            self.renew(
+                f"worker count changed to {self.wanted}", self.wanted, self.serving.endpoints
+            )
         except SipherdError as error:
             self.wanted = len(self.serving.slots)
-            self._log.error("workers abandoned", generation=self.numbers + 1, reason=error)
+            self._log.error("new workers aborted", generation=self.numbers + 1, reason=error)
 
     def want(self, more: int) -> None:
         """Change the requested worker count by `more`, within 1 and `MOST_WORKERS`."""
@@ -228,7 +230,7 @@ class Generations:
         elif self.ready and not self._holds:
             self.switch()
         elif now >= coming.deadline and not self.ready:
-            self.abandon(f"they were not ready within {BOOT_DEADLINE_S:.0f} s")
+            self.abandon(f"not ready within {BOOT_DEADLINE_S:.0f} s")
 
     def _see_off(self, going: Generation, now: float) -> None:
         if not going.living:
@@ -255,7 +257,9 @@ class Generations:
         going.version = self.announce()
         going.step, going.deadline = GenerationStep.CLOSING, now + CLOSE_S
         if live:
-            self._log.warning("calls left to their branches", generation=going.number, calls=live)
+            self._log.warning(
+                "workers stop with calls in progress", generation=going.number, calls=live
+            )
 
     def _dismiss(self, going: Generation, now: float) -> None:
         for slot in going.slots:
@@ -276,7 +280,7 @@ class Generations:
         self.announce()
         self._resources.give_back(self._endpoints())
         self.leaving.remove(gone)
-        self._log.notice("workers gone", generation=gone.number)
+        self._log.notice("old workers exited", generation=gone.number)
 
     # -- shutdown ----------------------------------------------------------------------------------
 
@@ -285,7 +289,7 @@ class Generations:
         if self.coming is not None and self.coming.step is GenerationStep.TAKING_OVER:
             self._complete(now, WorkerCommand.REFUSE)
         elif self.coming is not None:
-            self.abandon("the server stops")
+            self.abandon("the server is stopping")
         self._places.stop()
         for slot in self.serving.slots:
             self._places.order(slot.index, WorkerCommand.REFUSE)

@@ -212,7 +212,9 @@ class Supervisor:
             self._exits.clear()
         with contextlib.suppress(Exception):
             trace = "".join(traceback.format_tb(error.__traceback__))
-            self.log.error("supervisor goes on", error=repr(error), trace=trace[-2_500:])
+            self.log.error(
+                "supervisor recovered from error", error=repr(error), trace=trace[-2_500:]
+            )
 
     # Waiting
 
@@ -238,7 +240,7 @@ class Supervisor:
         if number in signals.STOP:
             self._on_stop(number)
         elif number in signals.QUIT:
-            self.log.notice("quitting at once", signal=signal.Signals(number).name)
+            self.log.notice("stopping immediately", signal=signal.Signals(number).name)
             self._enter_stopping(0.0)
         elif number in signals.RELOAD:
             self.changes.reload()
@@ -252,7 +254,7 @@ class Supervisor:
     def _on_stop(self, number: int) -> None:
         name = signal.Signals(number).name
         if self.life.stage in ENDING:
-            self.log.notice("stopping at once: asked again", signal=name)
+            self.log.notice("stopping immediately on second signal", signal=name)
             self._enter_stopping(0.0)
             return
         config = self.resources.config
@@ -297,7 +299,7 @@ class Supervisor:
 
     def _reopen_log(self) -> None:
         if failure := self.resources.log_output.sink.reopen():
-            self.log.error("log not reopened", reason=failure)
+            self.log.error("cannot reopen log", reason=failure)
         else:
             self.log.notice("log reopened")
 
@@ -349,7 +351,7 @@ class Supervisor:
         self.resources.tables.slots.release(slot.row)
         self._clear_gauges(slot)
         self._spawn(slot)
-        self.log.info("process renewed", what=slot.title, ended=exit)
+        self.log.info("process restarted as planned", what=slot.title, ended=exit)
 
     def _clear_gauges(self, slot: Slot) -> None:
         row = self.resources.tables.slots.counters(slot.row)
@@ -395,7 +397,7 @@ class Supervisor:
             child = self.resources.enter_child(slot, self.slots, self.generations.all)
             return run_target(child, slot.spec)
         except REFUSED as error:
-            self.log.error("process could not begin", what=slot.title, reason=reason_of(error))
+            self.log.error("process failed to start", what=slot.title, reason=reason_of(error))
         return ExitCode.CRASHED
 
     # Heartbeat monitoring

@@ -74,11 +74,11 @@ class Reload:
         work = partial(try_files, held.board, held.config, held.script, held.nice)
         exit, lines = yield from self.trial.run(work, DEADLINE_S, GENTLE_S)
         if exit.code == NO_MEMORY:
-            raise SipherdError("there is not enough memory to try it")
+            raise SipherdError("not enough memory to validate the configuration")
         if exit.code == ExitCode.CONFIG_ERROR:
-            raise ConfigError(lines or [f"trying it ended by {exit}"])
+            raise ConfigError(lines or [f"validation failed: {exit}"])
         if exit.code != ExitCode.OK:
-            raise SipherdError(f"trying it ended by {exit}")
+            raise SipherdError(f"validation failed: {exit}")
         return held.board.revision()
 
     def _renew(self, config: Config) -> bool:
@@ -101,14 +101,14 @@ class Reload:
         if reason := self._objection(renews):
             raise SipherdError(reason)
         if late := self._late(renews):
-            raise SipherdError(f"{late} did not answer within {PATIENCE_S:.0f} s")
+            raise SipherdError(f"{late} did not respond within {PATIENCE_S:.0f} s")
 
     def _objection(self, renews: bool) -> str:
         """Return the reason why the offered revision was rejected, or "" if it was not."""
         if renews and self.generations.coming is None:
             return f"new workers: {self.generations.failure}"
         refused = self._who_says(False)
-        return f"{refused} cannot take it over: see the line of that process" if refused else ""
+        return f"{refused} cannot apply the configuration: see its log message" if refused else ""
 
     def _late(self, renews: bool) -> str:
         """Return the names of the processes that are not ready yet, or ""."""
@@ -155,8 +155,8 @@ class Reload:
         held = self.resources
         held.board.settle(holds=False)
         if self.generations.coming is not None:
-            self.generations.abandon("the reload was refused")
-        held.manager.ready("running, a reload was refused")
+            self.generations.abandon("the reload was rejected")
+        held.manager.ready("running, last reload rejected")
         for reason in reasons[:MISTAKES_TOLD]:
             held.log.error("reload refused", reason=reason, edition=held.board.holds)
         self._tell(refused=tuple(each[:MISTAKE_CHARACTERS] for each in reasons[:MISTAKES_TOLD]))
@@ -214,7 +214,7 @@ def try_files(board: RevisionBoard, running: Config, serving: bytes, nice: int, 
     except MemoryError:
         raise
     except BaseException as error:  # noqa: BLE001 - a script may raise anything, or sys.exit()
-        found = [f"{running.path}: {error!r} while it was tried."]
+        found = [f"{running.path}: {error!r} during validation."]
     else:
         return ExitCode.OK
     text = "\n".join(" ".join(mistake.split("\n")) for mistake in found[:MISTAKES_TOLD])

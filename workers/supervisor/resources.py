@@ -195,7 +195,7 @@ class Resources:
             try:
                 group.bind()
             except OSError as error:
-                self.log.error("socket not bound", address=group.endpoint, reason=error.strerror)
+                self.log.error("cannot bind socket", address=group.endpoint, reason=error.strerror)
         steer(self.groups.values(), workers, self.log)
 
     def give_back(self, used: set[Endpoint]) -> None:

@@ -47,12 +47,12 @@ def decide(exit: Exit, slot: Slot, stopping: bool, now: float) -> Decision:
     if not slot.ever_up and exit.code in _FATAL_AT_BOOT:
         return GiveUp(f"{slot.title} could not start")
     if not slot.ever_up and slot.aborted_at is not None:
-        return GiveUp(f"{slot.title} did not come up within {BOOT_DEADLINE_S:.0f} s")
+        return GiveUp(f"{slot.title} did not start within {BOOT_DEADLINE_S:.0f} s")
     if _is_other_peoples_doing(exit, slot) and slot.up_at is not None:
         return Replace(0.0)  # an external kill does not suggest that the next process will fail
     recent = 1 + sum(1 for at in slot.failures if now - at <= FAILURE_WINDOW_S)
     if not slot.ever_up and recent > FREE_FAILURES:
-        return GiveUp(f"{slot.title} ended {recent} times before it was up: {exit}")
+        return GiveUp(f"{slot.title} exited {recent} times during startup: {exit}")
     free = _free_failures(exit, slot)
     if recent <= free:
         return Replace(0.0)

@@ -99,7 +99,7 @@ def _taken_over(fd: int, endpoint: Endpoint) -> socket.socket:
         member.setblocking(False)
         return member
     member.detach()
-    raise SocketError(f"descriptor {fd}, which was kept for udp {endpoint}, is something else.")
+    raise SocketError(f"inherited descriptor {fd} is not the socket for udp {endpoint}.")
 
 
 def is_reachable(endpoints: Sequence[Endpoint]) -> bool:

@@ -138,7 +138,7 @@ def steer(groups: Iterable[SocketGroup], workers: int, log: Log) -> None:
         try:
             _attach(group.fds[0], workers)
         except OSError as error:  # workers then pass on the messages they do not own
-            log.warning("the kernel does not steer calls", reason=error.strerror)
+            log.warning("kernel Call-ID steering unavailable", reason=error.strerror)
 
 
 def _attach(fd: int, workers: int) -> None:

@@ -113,4 +113,4 @@ def reason_of(error: Exception) -> str:
         return str(error)
     if isinstance(error, OSError):
         return os.strerror(error.errno or 0)
-    return "no memory" if isinstance(error, MemoryError) else f"no memory, or: {error}"
+    return "out of memory" if isinstance(error, MemoryError) else f"possibly out of memory: {error}"

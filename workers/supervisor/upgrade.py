@@ -157,12 +157,12 @@ class Upgrade:
         try:
             if before is None:  # this is already the rolled-back version
                 raise SipherdError(reason)
-            log.error("upgrade undone", reason=reason, version=VERSION)
+            log.error("rolling back upgrade", reason=reason, version=VERSION)
             program = before.command
             state = returned(self._state(), came, failure)
             version = yield from self._try(program, state, RETURN_TRIAL_S)
             if version != program.version:
-                raise SipherdError(f"{program} is version {version} by now")
+                raise SipherdError(f"{program} has been replaced by version {version}")
             known = {child.role for child in came.children}
             for slot in self.slots:
                 if slot.pid and slot.role not in known:
@@ -192,13 +192,13 @@ def version_said(exit: Exit, lines: list[str]) -> str:
     """Return the version reported by a dry run; raise `SipherdError` with its error if it
     failed.
     """
-    last = lines[-1] if lines else "it said nothing"
+    last = lines[-1] if lines else "no output"
     if exit.code != 0:
         raise SipherdError(f"{last[-SENTENCE:]} ({exit})")
     try:
         return str(orjson.loads(last)["version"])
     except (orjson.JSONDecodeError, KeyError, TypeError):
-        raise SipherdError("it does not know how to take over from a running server") from None
+        raise SipherdError("it does not support in-place upgrades") from None
 
 
 def say_ready() -> None:

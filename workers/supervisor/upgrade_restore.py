@@ -181,7 +181,7 @@ def adopt_family(handover: UpgradeState, specs: Sequence[ChildSpec]) -> Children
     kinds = {spec.role: spec for spec in specs}
     if unknown := {place.role for place in handover.children} - kinds.keys():
         raise SipherdError(
-            f"this version has no process called {unknown.pop()}: stop the server and start it"
+            f"this version has no {unknown.pop()} process: restart the server instead"
         )
     slots = [_slot(place, kinds[place.role]) for place in handover.children]
     row = max(slot.row for slot in slots if not slot.generation)

@@ -169,23 +169,22 @@ class UpgradeState(Model):
         """Raise `SipherdError` if the state is incompatible or a descriptor has the wrong type."""
         if (self.form, self.family) != (FORM, IPC_VERSION):
             raise SipherdError(
-                "the processes of the running version talk to each other in another way than "
-                "those of this one: stop the server and start it"
+                "the running version uses a different inter-process protocol: restart the server "
+                "instead"
             )
         if self.counters != counters.NAMES[: len(self.counters)]:
             raise SipherdError(
-                "the running version counts other things, or in another order: "
-                "stop the server and start it"
+                "the running version has incompatible counters: restart the server instead"
             )
         kinds = self.descriptors()
         numbers = [*chain(*kinds.values())]
         if len(set(numbers)) != len(numbers):
-            raise SipherdError("two things that were handed over have the same descriptor")
+            raise SipherdError("the upgrade state lists a file descriptor twice")
         for kind, fds in kinds.items():
             for fd in fds:
                 found = _kind_of(fd)
                 if not found.startswith(kind):
-                    raise SipherdError(f"descriptor {fd} should be {kind} and is {found}")
+                    raise SipherdError(f"descriptor {fd} should be {kind} but is {found}")
 
 
 def _kind_of(fd: int) -> str:
@@ -233,9 +232,9 @@ def read(environment: MutableMapping[str, str]) -> UpgradeState:
         handover = UpgradeState.model_validate_json(data)
     except (OSError, ValueError) as error:
         what = error.title if isinstance(error, ValidationError) else str(error)
-        raise SipherdError(f"what was handed over cannot be read: {what}") from None
+        raise SipherdError(f"the upgrade state cannot be read: {what}") from None
     if handover.pid != (os.getppid() if TRIAL in environment else os.getpid()):
-        raise SipherdError("what was handed over is another process's")
+        raise SipherdError("the upgrade state belongs to another process")
     return handover
 
 

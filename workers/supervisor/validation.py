@@ -46,7 +46,7 @@ class Trial:
             if not (yield Until(self._is_over, limit_s - gentle_s)):
                 self.kill()
                 yield Until(self._is_over)
-                raise SipherdError(f"the trial was not over after {limit_s:.0f} s")
+                raise SipherdError(f"validation timed out after {limit_s:.0f} s")
             assert self._exit is not None
             return self._exit, _lines(said)
         finally:
@@ -58,7 +58,7 @@ class Trial:
         try:
             self._pid = self.system.fork(partial(be_trial, work, write))
         except REFUSED as error:
-            reason = f"no process can be forked to try it: {reason_of(error)}"
+            reason = f"cannot fork the validation process: {reason_of(error)}"
             raise SipherdError(reason) from None
         finally:
             os.close(write)

@@ -33,10 +33,10 @@ def socket_for(endpoint: Endpoint, kind: int) -> socket.socket:
 def why_refused(what: str, error: OSError) -> str:
     """Return the error message for a failure to bind a listening address."""
     if error.errno == errno.EADDRINUSE:
-        return f"{what} is taken: another program listens there."
+        return f"{what} is already in use by another program."
     if error.errno == errno.EACCES:
-        return f"{what} needs a right this user does not have: use a port above 1023."
-    return f"{what} cannot be listened on: {os.strerror(error.errno or 0)}."
+        return f"{what} is a privileged port: grant CAP_NET_BIND_SERVICE or use a port above 1023."
+    return f"{what} cannot be bound: {os.strerror(error.errno or 0)}."
 
 
 def kernel_name(address: Endpoint) -> str:

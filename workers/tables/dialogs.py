@@ -84,7 +84,7 @@ def open_profiles(opening: Opening) -> ProfileTable | None:
     declared = Profiles(profiles, settings.profiles, settings.profiles_no_value)
     joined = fill(profiles, declared, table)
     if joined:
-        opening.log.info("profiles filled", members=joined)
+        opening.log.info("dialog profiles rebuilt", members=joined)
     return profiles
 
 

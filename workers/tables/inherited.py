@@ -49,7 +49,7 @@ def inherit_tables(fds: Mapping[str, int], opening: Opening) -> Tables:
         try:
             return over(Arena.inherit(fds[name], name))
         except ShmError as error:
-            raise ShmError(f"{error}: stop the server and start it") from None
+            raise ShmError(f"{error}: restart the server instead") from None
 
     def table_in(file: SharedFile) -> Any:
         if file.name in fds:

@@ -62,8 +62,8 @@ def open_sized(
     if table.capacity == capacity:
         return table
     if table.count > capacity:
-        reason, have = "more records are there", table.count
-        log.warning("capacity kept", reason=reason, file=path, have=have, want=capacity)
+        reason, have = "more records than the new capacity", table.count
+        log.warning("table not resized", reason=reason, file=path, have=have, want=capacity)
         return table
     beside = Path(f"{path}.new")
     beside.unlink(missing_ok=True)
@@ -76,7 +76,7 @@ def open_sized(
         larger.close()
         beside.unlink()
         reason, have = "the records are too large", table.count
-        log.warning("capacity kept", reason=reason, file=path, have=have, want=capacity)
+        log.warning("table not resized", reason=reason, file=path, have=have, want=capacity)
         return table
     hand_on(table, larger)
     log.info("table resized", file=path, records=larger.count, capacity=capacity)

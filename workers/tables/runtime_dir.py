@@ -39,7 +39,7 @@ def prepare_folder(folder: Path) -> None:
         finally:
             probe.unlink(missing_ok=True)
     except OSError as error:
-        raise ShmError(f"{folder} cannot be written to: {error.strerror}.") from None
+        raise ShmError(f"{folder} is not writable: {error.strerror}.") from None
 
 
 def lock_folder(folder: Path) -> int:
@@ -49,8 +49,8 @@ def lock_folder(folder: Path) -> int:
         fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o640)
     except PermissionError:
         raise ShmError(
-            f"{folder} has files of another user, as a start by root leaves them: `chown -R` "
-            "gives them to this one."
+            f"{folder} contains files of another user, probably from a start as root: fix their "
+            "owner with `chown -R`."
         ) from None
     deadline = time.monotonic() + LOCK_WAIT_S
     while True:
@@ -64,9 +64,7 @@ def lock_folder(folder: Path) -> int:
                 raise ShmError(f"{path} cannot be locked: {error.strerror}.") from None
             if time.monotonic() > deadline:
                 os.close(fd)
-                raise FolderInUse(
-                    f"{folder} is in use by another sipherd (process {owner})."
-                ) from None
+                raise FolderInUse(f"{folder} is in use by another sipherd (PID {owner}).") from None
             time.sleep(0.01)
     os.ftruncate(fd, 0)
     os.pwrite(fd, f"{os.getpid()}\n".encode(), 0)

@@ -164,7 +164,7 @@ class Tables:
         """Return the inbox of a worker slot; raise ShmError if this process has not mapped it."""
         inbox = self.inboxes[place]
         if inbox is None:
-            raise ShmError(f"nobody has been in place {place} yet")
+            raise ShmError(f"worker slot {place} has never been used")
         return inbox
 
     def close(self, clean: bool) -> None:

@@ -53,7 +53,7 @@ class FakeGateways:
         """Set a gateway's up state, enabled flag and call count; None leaves a value unchanged."""
         row = self._table.find(name.encode())
         if row < 0:
-            raise SipherdError(f"there is no gateway {name}")
+            raise SipherdError(f"unknown gateway {name}")
         if up is not None:
             health.switch(self._table, row, not up, b"", self._world.worker.wall_ms)
         if enabled is not None:
@@ -65,7 +65,7 @@ class FakeGateways:
         self._world.worker.features[Gateways].loads.clear()
         tracker = self._world.worker.dialogs
         if tracker is None:
-            raise SipherdError("calls are counted with profiles=[...] only")
+            raise SipherdError("counting calls needs profiles=[...]")
         members, wall = tracker.store.profiles.table, self._world.worker.wall
         members.accept(GATEWAY + b"\0" + name.encode(), ELSEWHERE, 1, calls, FOR_EVER, wall)
 
@@ -76,7 +76,7 @@ def router_of(gateways: Gateways, routes: Mapping[str, Sequence[str]]) -> Router
     for number, (prefix, names) in enumerate(routes.items()):
         for name in names:
             if gateways.gateway(name) is None:
-                raise SipherdError(f"routes name {name}, which is none of the gateways")
+                raise SipherdError(f"routes refer to unknown gateway {name}")
         rule = Rule(number, 0, ALWAYS, "N", [(name, 1) for name in names])
         rules[0, prefix.encode()] = orjson.dumps([tuple(rule)])
     known = {each.name: each for group in gateways.sets.values() for each in group.members}

@@ -51,4 +51,4 @@ class DayKeeper:
             beside.write_bytes(orjson.dumps(self._samples))
             os.replace(beside, self._path)
         except OSError as error:
-            self._child.log.warning("curves not written", reason=error.strerror)
+            self._child.log.warning("cannot write status page graphs", reason=error.strerror)

@@ -240,7 +240,10 @@ class Lifetimes(Sweep):
         if not file.append(details):
             self._store.counters.add(counters.CDR_FAILURES, 1)
             self._log.error(
-                "call detail records wait", file=file.path, reason=file.failure, calls=len(records)
+                "cannot write CDRs, will retry",
+                file=file.path,
+                reason=file.failure,
+                calls=len(records),
             )
             return False
         self._store.counters.add(counters.CDR_WRITTEN, len(details))
@@ -344,7 +347,7 @@ class DialogKeeper:
             if self._lifetimes.member_cursor == 0:
                 break
         if removed:
-            self._child.log.debug("members of profiles removed", members=removed)
+            self._child.log.debug("stale profile members removed", members=removed)
 
     def _notice_tags(self, now: float) -> None:
         """Schedule a sweep soon after a sharing tag change, as this node may have become active."""

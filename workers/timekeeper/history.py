@@ -69,7 +69,7 @@ class HistoryKeeper:
                 self._history = open_events(History, self._path, self._bytes, complain)
             except ShmError as error:  # the previous version's timekeeper may still be writing
                 self._failures += 1
-                self._child.log.warning("no history is written", reason=error)
+                self._child.log.warning("cannot write history", reason=error)
         self._take_in()
         if self._history is not None:
             share = self._bytes / REFUSALS_SHARE

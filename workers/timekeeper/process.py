@@ -58,7 +58,7 @@ def run(child: Child) -> int:
     gauge = LoadGauge(child)
     load = ProcessLoad(child)
     next_turn = time.monotonic() + TURN_S
-    child.log.debug("timekeeper is up")
+    child.log.debug("timekeeper started")
 
     def turn(now: float, wall_ms: int) -> int:
         nonlocal next_turn
@@ -101,7 +101,7 @@ class Sweeper:
             self._counters.add(counters.SLOTS_SCAVENGED, recovered)
             # Not only after a crash: a freed slot whose list is locked is also left to the
             # scavenger.
-            self._child.log.debug("slots taken back", slots=recovered)
+            self._child.log.debug("table slots reclaimed", slots=recovered)
         dialogs = self._child.tables.dialogs
         repairs = self._table.repairs + (0 if dialogs is None else dialogs.repairs)
         self._counters.set(counters.REPAIRS, repairs)
@@ -256,7 +256,7 @@ class Alarms:
         if damaged := self._news(counters.CORRUPT_RECORDS, now):
             log.error("record unreadable", times=damaged)
         if forgotten := self._news(counters.REMOVALS_FORGOTTEN, now):
-            log.warning("removals forgotten", records=forgotten, capacity=table.capacity)
+            log.warning("tombstones dropped early", records=forgotten, capacity=table.capacity)
         if refused := self._news(counters.PIPES_FULL, now):
             log.error("pipe table full", refused=refused)
 

@@ -94,7 +94,7 @@ class WebhookWriter:
                 )
             except ShmError as error:  # the previous version's timekeeper may still be writing
                 self._failures += 1
-                self._child.log.warning("no events for the webhook", reason=error)
+                self._child.log.warning("cannot queue webhook events", reason=error)
 
     @property
     def is_ready(self) -> bool:

@@ -74,7 +74,7 @@ class DatagramCollector(Collector):
             except ConnectionRefusedError:
                 self.lost += 1
                 if self.trace.ends_at:
-                    self.ended = "nobody listens there"
+                    self.ended = "the collector is not listening"
             except OSError as error:  # buffer full or no route
                 self.lost += 1
                 if error.errno != errno.EAGAIN:  # connect() may have failed
@@ -114,7 +114,7 @@ class StreamCollector(Collector):
         except BlockingIOError:
             return
         except OSError as error:
-            self._hang_up(now, error.strerror or "it has hung up")
+            self._hang_up(now, error.strerror or "the collector closed the connection")
 
     def _call(self, now: float) -> None:
         if now < self.try_at:
@@ -131,7 +131,7 @@ class StreamCollector(Collector):
         assert self.sock is not None
         with suppress(BlockingIOError):
             if not self.sock.recv(4_096):
-                raise ConnectionResetError(0, "it has hung up")
+                raise ConnectionResetError(0, "the collector closed the connection")
 
     def _write(self) -> None:
         assert self.sock is not None

@@ -89,7 +89,7 @@ class Tracer:
             self._counters.add(TRACE_DROPS, collector.lost)
             collector.lost = 0
             if 0 < collector.trace.ends_at <= wall:
-                collector.ended = "its time is over"
+                collector.ended = "time limit reached"
             if collector.ended:
                 self._end(collector)
         self._memory.tick(now, wall)
@@ -124,7 +124,7 @@ class Tracer:
         elif "end" in wanted:
             for collector in list(self._collectors.values()):
                 if collector.trace.name == wanted["end"]:
-                    collector.ended = "asked to"
+                    collector.ended = "stopped by command"
                     self._end(collector)
         else:
             self._is_on = wanted["on"]
@@ -139,7 +139,7 @@ class Tracer:
 
     def _begin(self, trace: Trace, now: float) -> None:
         self._collectors[trace.number] = collector_of(trace, now)
-        self._child.log.notice("trace began", name=trace.name, collector=trace.collector)
+        self._child.log.notice("trace started", name=trace.name, collector=trace.collector)
         self._publish()
 
     def _end(self, collector: Collector) -> None:

@@ -63,7 +63,7 @@ class TraceMemory:
             self._file = KeptMessages.own(str(self._path))
         except (ShmError, OSError) as error:
             self._has_failed = True
-            self._child.log.warning("messages not kept", reason=error)
+            self._child.log.warning("cannot store traced messages", reason=error)
             # ShmRefused: a previous tracer still owns the file
             if not isinstance(error, ShmRefused):
                 self._path.unlink(missing_ok=True)

@@ -308,7 +308,7 @@ class EventLoop:
     def reason_unsent(self, address: Address, listener: int) -> str:
         """Return a log text that explains why a message could not be sent."""
         if address.transport:
-            return "its connection is closed" if address.flow else "no process takes it"
+            return "the connection is closed" if address.flow else "no streams process is available"
         sock = self.senders.get(listener, self.sockets[0])
         return os.strerror(sock.refusal)
 

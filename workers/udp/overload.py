@@ -56,5 +56,5 @@ class OverloadWatch:
         self._seconds += 1
         self._calm = 0 if pressure > 0 else self._calm + 1
         if self._calm >= CALM_S:
-            self._log.notice("overload is over", seconds=self._seconds - self._calm)
+            self._log.notice("overload ended", seconds=self._seconds - self._calm)
             self._seconds = self._calm = 0

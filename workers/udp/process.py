@@ -323,7 +323,7 @@ class UdpWorker:
             if self.lifecycle.places.ordered(self.lifecycle.place) is WorkerCommand.LEAVE:
                 return
             if time.monotonic() > until:
-                self.child.log.warning("serving without all that the database has")
+                self.child.log.warning("serving before the database is fully loaded")
                 break
         self.gateways.refresh()  # in case something was published since the last check
         self.loop.core.receive_batch(waiting)

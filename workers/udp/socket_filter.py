@@ -134,7 +134,7 @@ class SocketFilter:
             for each in self._reading():
                 attach(each.fd, code)
         except OSError as error:  # the worker then drops them itself, as time allows
-            self._log.warning("overload filter refused", reason=error)
+            self._log.warning("cannot attach overload filter", reason=error)
 
     def _count(self) -> None:
         if self._below:

@@ -8,8 +8,8 @@ from proxy.limits.bounds import DNS_CACHE
 
 # Reasons for a failed lookup.
 NO_SUCH_HOST = "no such host"
-SILENT = "DNS does not answer"
-FULL = "too many DNS questions are open"
+SILENT = "DNS timeout"
+FULL = "too many pending DNS queries"
 CLOSED = "the resolver is closed"
 UNKNOWN = frozenset({SILENT, FULL, CLOSED})  # temporary failures: the host may exist
 

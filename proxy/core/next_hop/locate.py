@@ -78,14 +78,14 @@ def next_hop(uri: Uri, served: tuple[bytes, ...]) -> NextHop:
     transport = uri.transport
     if uri.scheme == b"sips":
         if transport == b"udp":
-            raise LocateError("sips means TLS, which there is none of over UDP")
+            raise LocateError("sips requires TLS and cannot use UDP")
         transport = b"wss" if transport in (b"ws", b"wss") else b"tls"  # §26.2.2
         if transport not in served:
-            raise LocateError("sips needs TLS, which is not served")
+            raise LocateError("sips requires a TLS listener")
     elif uri.scheme != b"sip":
-        raise LocateError(f"no way to send to a {uri.scheme.decode('ascii', 'replace')} URI")
+        raise LocateError(f"cannot send to a {uri.scheme.decode('ascii', 'replace')} URI")
     elif transport and transport not in served:
-        raise LocateError(f"transport {transport.decode('ascii', 'replace')} is not served")
+        raise LocateError(f"no listener for transport {transport.decode('ascii', 'replace')}")
     return NextHop(uri.maddr or uri.host, uri.port, transport)
 
 

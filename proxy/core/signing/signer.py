@@ -56,7 +56,7 @@ class Signer:
 
     def __init__(self, secret: bytes) -> None:
         if len(secret) < 16:
-            raise ValueError("the secret has to have at least 16 bytes")
+            raise ValueError("the secret must have at least 16 bytes")
         self.key0 = siphash(0x627A6E6368, 1, 0, secret)
         self.key1 = siphash(0x627A6E6368, 2, 0, secret)
         # keys for hashes that only distinguish values and never authenticate on their own

@@ -141,21 +141,23 @@ def entry_of(row: Row) -> tuple[AddressRow, int, int]:
             if prefix > bits:  # IPv4-mapped IPv6: the prefix includes 96 leading bits
                 prefix = ip_network(f"0.0.0.0/{prefix - 96}").prefixlen
     except ValueError:
-        raise ValueError(f"{texts[1]!r} is no address: write 192.0.2.0 and a mask") from None
+        raise ValueError(f"{texts[1]!r} is not an IP address: write 192.0.2.0 and a mask") from None
     mask = _within(texts[2], bits, "mask", 128)
     if mask > bits:
         if mask != 128:
-            raise ValueError(f"{ip} has a mask of {mask}: 0 to {bits}")
+            raise ValueError(f"{ip} has an invalid mask {mask}: use 0 to {bits}")
         mask = bits
     if slash:
         if mask not in (32, bits, prefix):
-            raise ValueError(f"{texts[1]!r} has another mask, {mask}, in its column")
+            raise ValueError(f"{texts[1]!r} conflicts with the mask column, {mask}")
         mask = prefix
     group = _within(texts[0], 0, "grp", 0xFFFFFFFF)
     port = _within(texts[3], 0, "port", 65_535)
     proto = texts[4].lower() or ANY_PROTO
     if proto not in _PROTOCOLS:
-        raise ValueError(f"{ip} has a proto {texts[4]!r}: {', '.join(sorted(_PROTOCOLS))}")
+        raise ValueError(
+            f"{ip} has an invalid proto {texts[4]!r}: use {', '.join(sorted(_PROTOCOLS))}"
+        )
     entry = AddressRow(group, ip, mask, port, proto, texts[5], texts[6])
     return entry, version, number >> (bits - mask)
 
@@ -165,7 +167,7 @@ def _within(text: str, usual: int, column: str, most: int) -> int:
         return usual
     if text.isdecimal() and int(text) <= most:
         return int(text)
-    raise ValueError(f"{column} {text!r} is no number from 0 to {most}")
+    raise ValueError(f"{column} {text!r} is not a number from 0 to {most}")
 
 
 def source_group(request: ServerRequest) -> int:

@@ -44,7 +44,7 @@ class Nonces:
         node: int = 0,
     ) -> None:
         if len(secret) < 16:
-            raise ValueError("the secret has to have at least 16 bytes")
+            raise ValueError("the secret must have at least 16 bytes")
         self.key0 = siphash(0x6E6F6E6365, 1, 0, secret)
         self.key1 = siphash(0x6E6F6E6365, 2, 0, secret)
         self.origin = origin  # different for each worker of each node

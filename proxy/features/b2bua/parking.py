@@ -57,10 +57,10 @@ FOR_EVER_S: Final = 10 * 365 * LONGEST_S
 def park(request: ProxyRequest, place: bytes, seconds: int, back_to: bytes, music: bytes) -> bool:
     """Park a caller in the slot `place`; return False if the slot is occupied."""
     if not 1 <= seconds <= LONGEST_S:
-        raise ValueError(f"somebody waits for 1 to {LONGEST_S} seconds, not {seconds!r}")
+        raise ValueError(f"the parking time must be 1 to {LONGEST_S} seconds, not {seconds!r}")
     for each in filter(None, (back_to, music)):
         if not is_callable(each):
-            raise ValueError(f"nobody can be called at {each!r}")
+            raise ValueError(f"{each!r} is not a SIP URI that can be called")
     dialog = begun(request)
     if dialog is None:
         return True
@@ -82,7 +82,7 @@ def park(request: ProxyRequest, place: bytes, seconds: int, back_to: bytes, musi
 def go_on_with(request: ProxyRequest, uri: bytes) -> None:
     """Arrange to connect the caller to `uri` when the callee hangs up."""
     if not is_callable(uri):
-        raise ValueError(f"nobody can be called at {uri!r}")
+        raise ValueError(f"{uri!r} is not a SIP URI that can be called")
     dialog = begun(request)
     if dialog is not None:
         parked = Parked(seconds=FOR_EVER_S, until=request.worker.wall + FOR_EVER_S, back_to=uri)
@@ -121,7 +121,9 @@ def begun(request: ProxyRequest) -> Dialog | None:
     """Create the dialog of an initial INVITE; reply 503 and return None if the table is full."""
     calls, relay = calls_of(request), request.relaying
     if request.method != "INVITE" or request.in_dialog:
-        raise ValueError("who is in a call is parked by a transfer; only a new INVITE can be")
+        raise ValueError(
+            "only an initial INVITE can be parked; park an established call by a transfer"
+        )
     request.stay()
     relay.record_route = True
     if not calls.begin(relay, 0, 0, b"") or relay.dialog is None:

@@ -149,17 +149,17 @@ async def accept(
 ) -> Accepted | None:
     """Validate and accept a REFER; return None if it was rejected or needs no new INVITE."""
     if on_leave not in ON_LEAVE:
-        raise ValueError(f"on_leave is {' or '.join(ON_LEAVE)}, not {on_leave!r}")
+        raise ValueError(f"on_leave must be {' or '.join(ON_LEAVE)}, not {on_leave!r}")
     if notify not in NOTIFY:
-        raise ValueError(f"notify is {' or '.join(NOTIFY)}, not {notify!r}")
+        raise ValueError(f"notify must be {' or '.join(NOTIFY)}, not {notify!r}")
     if music not in (b"", HOLD) and not is_callable(music):
-        raise ValueError(f"nobody can wait at {music!r}")
+        raise ValueError(f"music must be a SIP URI or 'hold', not {music!r}")
     worker = request.worker
     if CallTracker not in worker.features:
         raise RuntimeError("transfer() needs [dialog] enabled = true")
     joints: Joints = worker.features[CallTracker].joints
     if request.method != "REFER" or not request.came_by_our_route:
-        raise ValueError("only a REFER within a call transfers it")
+        raise ValueError("transfer() needs an in-dialog REFER")
     wish = wish_in(request.message, worker.registrar.rules.domains)
     if wish is None:
         request.reply(400, "Bad Refer-To")

@@ -71,7 +71,9 @@ class Notifying:
             return
         if status == UNANSWERED and notice.left:
             contact = notice.watcher.contact
-            self.worker.log.info("watcher is silent", watched=notice.aor, contact=contact)
+            self.worker.log.info(
+                "NOTIFY to subscriber timed out", watched=notice.aor, contact=contact
+            )
         try:
             self.subscriptions.forget(notice.aor, name, self.worker.wall_ms)
         except ShmError:  # the next failed NOTIFY retries the removal

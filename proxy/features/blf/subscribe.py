@@ -82,12 +82,12 @@ def keep(
     """Store a subscription; a new one replaces the same phone's previous subscription."""
     now_ms = request.worker.wall_ms
     if is_new and watcher.later[fields.ACCOUNT] in subscriptions.greedy:
-        raise TableFull(f"who watches {WATCHED} users gets no more")
+        raise TableFull(f"the subscriber has reached the limit of {WATCHED} subscriptions")
     for old in subscriptions.of_phone(aor, watcher.contact) if is_new else ():
         if is_same_phone(old, watcher):
             subscriptions.forget(aor, old.instance, now_ms)
     if not subscriptions.put(aor, watcher, now_ms):
-        raise TableFull(f"{WATCHERS} watch this user already")
+        raise TableFull(f"the user has reached the limit of {WATCHERS} watchers")
 
 
 def refuse(request: ProxyRequest, aor: bytes, error: Exception) -> None:
@@ -95,7 +95,7 @@ def refuse(request: ProxyRequest, aor: bytes, error: Exception) -> None:
     request.worker.counters.add(SUBSCRIPTIONS_REFUSED, 1)
     watcher, source = request.message.from_uri, request.source.host
     request.worker.log.warning(
-        "busy lamp refused", watched=aor, watcher=watcher, source=source, reason=error
+        "subscription rejected", watched=aor, watcher=watcher, source=source, reason=error
     )
     request.reply(503, headers=b"Retry-After: 60\r\n")
 

@@ -22,7 +22,7 @@ def call_tracker_of(worker: WorkerContext) -> CallTracker:
 def track_call(request: ProxyRequest, flags: str = "", timeout: int = 0, tag: Text = "") -> bool:
     """Track the dialogs that an initial INVITE creates; return False if the table is full."""
     if request.method != "INVITE" or request.in_dialog:
-        raise ValueError("only an INVITE outside a dialog sets one up")
+        raise ValueError("only an initial INVITE can create a dialog")
     calls, relay = call_tracker_of(request.worker), request.relaying
     cluster = calls.tracker.store.cluster
     tag = as_bytes(tag)

@@ -251,7 +251,7 @@ async def relay_to(
     if request.in_dialog:
         return await along_the_route(request, timeout, silence)
     if resource and isinstance(where, Routes):
-        raise ValueError("gateways of dr_rules have no resources")
+        raise ValueError("resource cannot be used with routes from dr_rules")
     members = where if isinstance(where, Routes) else gateways.named(where)
     if resource and not isinstance(members, Routes):
         members = gateways.able(members, resource)
@@ -389,7 +389,9 @@ def find_routes(worker: WorkerContext, number: str, caller: Uri, group: int | No
     """Return the gateways for a number from the dynamic routing tables."""
     gateways: Gateways | None = worker.features.get(Gateways)
     if gateways is None or gateways.router is None:
-        raise RuntimeError('no [gateways] have table = "dr_gateways", or it is not read yet')
+        raise RuntimeError(
+            'no [gateways] set has table = "dr_gateways", or the table is not loaded yet'
+        )
     router = gateways.router
     if group is None:
         user, host = (part.decode("utf-8", "replace") for part in (caller.user, caller.host))

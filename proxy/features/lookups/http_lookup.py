@@ -178,8 +178,8 @@ def failed(failure: int) -> HttpAnswer:
 def check_question(url: str, body: bytes | None, content_type: str) -> None:
     """Raise ValueError if the URL, body or content type of a lookup is invalid."""
     if not _URL.fullmatch(url) or len(url) > URI_BYTES:
-        raise ValueError(f"{url!r} is no http or https URL of at most {URI_BYTES} characters")
+        raise ValueError(f"{url!r} is not an http or https URL of at most {URI_BYTES} characters")
     if body is not None and len(body) > HTTP_QUESTION_BYTES:
-        raise ValueError(f"a body of a look-up has at most {HTTP_QUESTION_BYTES} bytes")
+        raise ValueError(f"an HTTP request body must not exceed {HTTP_QUESTION_BYTES} bytes")
     if body is not None and not _CONTENT_TYPE.fullmatch(content_type):
-        raise ValueError(f"{content_type!r} is no content type")
+        raise ValueError(f"{content_type!r} is not a valid content type")

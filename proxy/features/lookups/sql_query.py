@@ -149,22 +149,22 @@ def encode_query(
 ) -> Fields:
     """Validate and encode a statement for the storage process; raise ValueError if invalid."""
     if not 0 < seconds <= SQL_SECONDS:
-        raise ValueError(f"a query may take up to {SQL_SECONDS} seconds")
+        raise ValueError(f"the query timeout must be positive and at most {SQL_SECONDS} seconds")
     if len(statement) > SQL_STATEMENT_BYTES or len(values) > SQL_VALUES:
-        raise ValueError(f"a query has {SQL_STATEMENT_BYTES} letters and {SQL_VALUES} values")
+        raise ValueError(
+            f"a query is limited to {SQL_STATEMENT_BYTES} characters and {SQL_VALUES} values"
+        )
     if not verbs.match(statement):
         if verbs is _READS:
-            raise ValueError("a query reads: it begins with SELECT or WITH")
-        raise ValueError("a change begins with INSERT, UPDATE, DELETE or REPLACE")
+            raise ValueError("a query must begin with SELECT or WITH")
+        raise ValueError("a write statement must begin with INSERT, UPDATE, DELETE or REPLACE")
     refused = (_REFUSED if verbs is _READS else _REFUSED_CHANGE).search(statement)
     if refused:
-        raise ValueError(
-            f"a query has no {refused[0]} in it: write :name, and give name=value beside it"
-        )
+        raise ValueError(f"a query must not contain {refused[0]}: write :name and pass name=value")
     named = set(_NAME.findall(statement))
     if named != set(values):
         odd = ", ".join(sorted(named ^ set(values)))
-        raise ValueError(f"a query names each of its values, and no other: {odd}")
+        raise ValueError(f"the query's placeholders and the given values do not match: {odd}")
     fields: Fields = [b"%d" % round(seconds * 1_000), statement.encode()]
     for name, value in values.items():
         fields += [name.encode(), encode_value(value)]
@@ -176,7 +176,7 @@ def encode_value(value: Value) -> bytes | None:
     if value is None:
         return None
     if isinstance(value, bool) or not isinstance(value, str | bytes | int | float):
-        raise TypeError(f"a value is text, bytes, a number or None, not {value!r}")
+        raise TypeError(f"a query value must be str, bytes, a number or None, not {value!r}")
     if isinstance(value, bytes):
         text, kind = value, b"s"
     elif isinstance(value, str):  # includes subclasses, ignoring their `__str__`
@@ -186,14 +186,14 @@ def encode_value(value: Value) -> bytes | None:
     else:
         text, kind = b"%r" % float(value), b"f"
     if len(text) > SQL_VALUE_BYTES:
-        raise ValueError(f"a value of a query has at most {SQL_VALUE_BYTES} bytes")
+        raise ValueError(f"a query value must not exceed {SQL_VALUE_BYTES} bytes")
     return kind + text
 
 
 def decode_query(fields: Fields) -> tuple[float, str, dict[str, Value]]:
     """Decode a query into (timeout in seconds, statement, values), or raise ValueError."""
     if len(fields) < 2 or len(fields) % 2 or fields[0] is None or fields[1] is None:
-        raise ValueError("a query is cut short")
+        raise ValueError("truncated query")
     names, values = fields[2::2], fields[3::2]
     pairs = zip(names, values, strict=True)
     found = {(name or b"").decode(): decode_value(value) for name, value in pairs}

@@ -33,14 +33,16 @@ def anchor(
     """
     for profile in (caller, callee):
         if profile and profile not in PROFILES:
-            raise ValueError(f"a side speaks {', '.join(PROFILES)}, not {profile!r}")
+            raise ValueError(
+                f"a media profile must be one of {', '.join(PROFILES)}, not {profile!r}"
+            )
     names = " ".join(networks or ())
     if networks is not None and len(names.split()) != 2:
-        raise ValueError("networks are two names of interfaces: the caller's and the callee's")
+        raise ValueError("networks must be two interface names: the caller's and the callee's")
     if isinstance(codecs, str) or not all(map(CODEC.fullmatch, codecs)):
-        raise ValueError('codecs are names such as ("PCMA", "PCMU")')
+        raise ValueError('codecs must be a sequence of names such as ("PCMA", "PCMU")')
     if request.context is not None:
-        raise RuntimeError("anchor_media() comes before the first relay()")
+        raise RuntimeError("anchor_media() must be called before the first relay()")
     media = request.worker.features.get(Anchoring)
     if media is None or engines not in media.engines.sets or request.method != "INVITE":
         return False

@@ -28,9 +28,9 @@ def decoded(data: bytes) -> Any:
     try:
         value, end = _value(data, 0)
     except (IndexError, RecursionError, TypeError) as error:
-        raise ValueError("this is no bencode") from error
+        raise ValueError("invalid bencode") from error
     if end != len(data):
-        raise ValueError("more follows than one value")
+        raise ValueError("trailing data after the bencode value")
     return value
 
 
@@ -50,8 +50,8 @@ def _value(data: bytes, at: int) -> tuple[Any, int]:
         return dict(zip(found[::2], found[1::2], strict=True)), at + 1
     colon = data.index(b":", at)
     if not data[at:colon].isdigit():
-        raise ValueError("a text has no length")
+        raise ValueError("a bencode string has no length")
     end = colon + 1 + int(data[at:colon])
     if end > len(data):
-        raise ValueError("a text is cut off")
+        raise ValueError("a bencode string is truncated")
     return data[colon + 1 : end], end

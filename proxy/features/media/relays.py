@@ -123,7 +123,9 @@ class MediaEngines:
         if answer.get(b"result") == b"error" and not question.may_fail:
             self.worker.counters.add(MEDIA_ERRORS, 1)
             reason = answer.get(b"error-reason")
-            self.worker.log.warning("media engine refuses", engine=question.engine, reason=reason)
+            self.worker.log.warning(
+                "media relay returned an error", engine=question.engine, reason=reason
+            )
         question.done(answer)
 
     def give_up(self, question: EngineQuestion) -> None:
@@ -139,7 +141,7 @@ class MediaEngines:
         if member is None or self.table.get(member.row, DOWN) == down:
             return
         if health.switch(self.table, member.row, down, b"silent", self.worker.wall_ms):
-            event = "media engine is silent" if down else "media engine answers again"
+            event = "media relay is down" if down else "media relay is up again"
             self.worker.log.warning(event, engine=engine)
 
     def is_down(self, engine: str) -> bool:

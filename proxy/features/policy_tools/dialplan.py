@@ -150,11 +150,13 @@ def rule_of(row: Row, place: int) -> tuple[int, Rule | None]:
         return numbers["dpid"], None
     match, subst, replacement = texts["match_exp"], texts["subst_exp"], texts["repl_exp"]
     if texts["timerec"]:
-        raise ValueError(f"{match!r} has a timerec, which only gateways may have")
+        raise ValueError(f"{match!r} has a timerec, which is supported only for gateway routes")
     if numbers["match_op"] not in (EQUAL, EXPRESSION):
-        raise ValueError(f"{match!r} has a match_op {numbers['match_op']}: 0 or 1")
+        raise ValueError(f"{match!r} has an invalid match_op {numbers['match_op']}: use 0 or 1")
     if "$" in replacement:
-        raise ValueError(f"{match!r} has a variable in its repl_exp: the policy has to put it in")
+        raise ValueError(
+            f"{match!r} has a variable in its repl_exp: substitute it in the policy instead"
+        )
     has_case = _number(texts["match_flags"], "match_flags") & 1 == 0
     pattern = _compiled(match, has_case) if numbers["match_op"] == EXPRESSION else None
     taken = _compiled(subst, has_case) if subst else None
@@ -169,15 +171,17 @@ def _number(text: str, column: str) -> int:
     try:
         return int(text or "0")
     except ValueError:
-        raise ValueError(f"{column} {text!r} is no number") from None
+        raise ValueError(f"{column} {text!r} is not a number") from None
 
 
 def _compiled(expression: str, has_case: bool) -> re.Pattern[str]:
     unknown = [name for name in _CLASS.findall(expression) if name not in CLASSES]
     if unknown:
-        raise ValueError(f"{expression!r} has a class [:{unknown[0]}:], which Python lacks")
+        raise ValueError(f"{expression!r} uses the unsupported character class [:{unknown[0]}:]")
     plain = _CLASS.sub(lambda found: CLASSES[found[1]], expression)
     try:
         return re.compile(plain, re.ASCII if has_case else re.ASCII | re.IGNORECASE)
     except (re.error, OverflowError) as error:
-        raise ValueError(f"{expression!r} is no expression of Python: {error}") from None
+        raise ValueError(
+            f"{expression!r} is not a valid Python regular expression: {error}"
+        ) from None

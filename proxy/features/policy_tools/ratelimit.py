@@ -46,7 +46,7 @@ class Ratelimit:
         if limit is None:
             raise ValueError(f"pipe {name} is not declared in [ratelimit] pipes and has no limit")
         if not 0 <= limit <= bounds.PIPE_LIMIT:
-            raise ValueError(f"a limit is 0 to {bounds.PIPE_LIMIT}, not {limit}")
+            raise ValueError(f"limit must be 0 to {bounds.PIPE_LIMIT}, not {limit}")
         if algorithm is not None:
             chosen = algorithms.number_of(algorithm)
         key = name.encode("utf-8", "surrogateescape")  # the name may come from non-UTF-8 bytes

@@ -71,7 +71,7 @@ def tag_shown(signer: Signer, hidden: Hidden, side: bytes, tag: bytes) -> bytes:
     if made is None:
         made = BEGINNING + sealed(signer, BOUND, [side, did, tag])
         if len(made) > TAG_BYTES:
-            raise BadMessage("a tag is too long to be shown as ours")
+            raise BadMessage("Tag too long for B2BUA mode")
         remember(signer.shown, name, made)
     return made
 

@@ -147,7 +147,7 @@ def in_record(
 def route_to(hidden: Hidden, side: bytes) -> bytes:
     """Return the Route value that a request to `side` would have without topology hiding."""
     if not hidden.ours:
-        raise BadMessage("a hidden Contact without our Route")
+        raise BadMessage("Topology-hidden Contact without our Route")
     ours, behind = hidden.ours, hidden.to_caller
     if side == TO_CALLEE:
         behind = hidden.to_callee

@@ -98,7 +98,10 @@ def test_snapshot_with_wrong_count_or_digest_is_incomplete(lie):
     assert pair.holds(2, b"call")
     assert not joiner.comparison.is_synced()
     assert joiner.wire.tallies["snapshots_failed"] in (1, 2), "it waits before it asks again"
-    why = "the snapshot of node 1 was given up: its count or digest does not match what came"
+    why = (
+        "the snapshot of node 1 was aborted: "
+        "its record count or digest does not match the received data"
+    )
     assert joiner.comparison.why() == f"not synced: {why}"
     joiner._handlers[FrameKind.SNAPSHOT_END] = genuine
     pair.run(1500)
@@ -476,15 +479,15 @@ def test_cluster_events_are_reported_for_logging(pair):
         pair.run(ms, 50)
         return [f"{event}: {what}" for event, what in one.events()]
 
-    up = ["next hop: node 2 is reached over 2", "node up: node 2"]
+    up = ["next hop: node 2 is reached via 2", "node up: node 2"]
     assert told() == [*up, "synced: a seed, and no node was synced"]
     del pair.clusters[2]
-    assert told(2_000) == ["next hop: node 2 is reached over nobody", "node down: node 2"]
+    assert told(2_000) == ["next hop: node 2 is reached via no route", "node down: node 2"]
     two = pair.boot(2)
     assert told(2_000) == up
     for node, act, words in (
         (two, Cluster.activate, "held by 2"),
-        (two, Cluster.step_down, "held by nobody"),
+        (two, Cluster.step_down, "held by no node"),
         (one, Cluster.activate, "active here"),
         (one, Cluster.step_down, "backup here"),
     ):
@@ -594,7 +597,7 @@ def test_rejected_peer_is_logged_once_a_minute():
     for now in (0, 59_999, 60_000):
         one.step(hello, now, WALL + now)
         logged.append([event for event, _ in one.events()])
-    assert logged == [["node refused"], [], ["node refused"]]
+    assert logged == [["node rejected"], [], ["node rejected"]]
 
 
 def test_relayed_version_from_the_future_is_rejected(pair):

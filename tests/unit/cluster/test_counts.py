@@ -79,7 +79,7 @@ def test_changed_counts_are_delivered_before_refreshes():
 
 
 def test_negative_count_raises():
-    with pytest.raises(ValueError, match="below zero"):
+    with pytest.raises(ValueError, match="must not be negative"):
         Counts(1).put(PROFILE, b"a", -1)
 
 

@@ -234,7 +234,7 @@ def test_heartbeat_size_limits():
 
 def test_tag_name_with_invalid_utf8_is_rejected():
     body = BEAT.encode().replace(b"vip", b"v\xffp")
-    with pytest.raises(BadFrame, match="no text"):
+    with pytest.raises(BadFrame, match="not UTF-8"):
         Beat.decode(body)
 
 

@@ -105,9 +105,9 @@ def test_nodes_with_different_secrets_do_not_sync_and_report_it():
         assert link.next_hop == peer, "they hear each other"
         assert link.following.state == LinkState.GREETING
         assert not cluster.comparison.is_synced()
-        assert "its [node] secret is another one than ours" in cluster.comparison.why()
-        text = f"node {peer}: its [node] secret is another one than ours"
-        assert [what for event, what in cluster.events() if event == "node refused"] == [text] * 3
+        assert "its [node] secret differs from ours" in cluster.comparison.why()
+        text = f"node {peer}: its [node] secret differs from ours"
+        assert [what for event, what in cluster.events() if event == "node rejected"] == [text] * 3
         assert cluster.wire.tallies["hellos_refused"] > 100
     assert not pair.holds(2, b"call")
     assert (

@@ -157,8 +157,8 @@ def test_lowest_of_three_leaders_is_followed_at_once():
         told = PlacesTold(number, cluster.epochs[number], 1, 0, ())
         cluster.say(FrameKind.PLACES, number, 3, told.encode())
     cluster.run(100, 50)
-    followed = [what for event, what in third.events() if event == "places on gateways"]
-    assert followed == ["node 3 divides them", "node 1 divides them"]
+    followed = [what for event, what in third.events() if event == "gateway quota leader changed"]
+    assert followed == ["node 3 assigns the quotas", "node 1 assigns the quotas"]
 
 
 def test_quota_of_an_unreachable_node_is_reserved_until_its_lease_expires():
@@ -180,7 +180,9 @@ def test_quotas_of_several_unreachable_nodes_add_up():
     cluster.keep = nothing
     cluster.run(3 * SOON, 100)
     assert sum(cluster.shares()) == PLACES
-    assert ("places on gateways", "node 1 divides them") in cluster.clusters[3].events()
+    assert ("gateway quota leader changed", "node 1 assigns the quotas") in cluster.clusters[
+        3
+    ].events()
 
 
 def test_calls_of_a_removed_leader_keep_their_channels():

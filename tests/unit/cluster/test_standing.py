@@ -33,7 +33,7 @@ def test_peer_without_acks_is_behind_after_1_s_and_stuck_after_5_s(pair):
         (999, "has everything"),
         (1, "1 gateway behind, catching up"),
         (3_999, "1 gateway behind, catching up"),
-        (1, "1 gateway behind, takes nothing for 5 s"),
+        (1, "1 gateway behind, stalled for 5 s"),
     ):
         pair.run(ms // 100 * 100, 100)
         pair.now += ms % 100

@@ -123,7 +123,7 @@ def test_joiner_tries_another_donor_and_reports_why_it_waits():
     assert joiner.why() == f"not synced: node {first} is busy with another snapshot"
     assert nodes.answers() == [f"{5 - first} SYNC_ASK"]
     nodes.clusters[1].set_peers((first,), {})
-    assert joiner.why() == f"not synced: node {5 - first} was lost while it was the donor"
+    assert joiner.why() == f"not synced: node {5 - first} went down while sending its snapshot"
 
 
 @pytest.mark.parametrize("busy", [2, 3])

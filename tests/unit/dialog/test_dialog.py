@@ -948,7 +948,7 @@ def test_invalid_profile_name_or_value_is_rejected(hands):
         (b"unknown", b"", "declares no profile unknown"),
         (b"caller", b"", "caller needs a value"),
         (b"all", b"x", "all takes no value"),
-        (b"caller", b"x" * 97, "at most 96 bytes"),
+        (b"caller", b"x" * 97, "not exceed 96 bytes"),
     ):
         with pytest.raises(ProfileUnknown, match=why):
             dialog.join(name, value, 0)

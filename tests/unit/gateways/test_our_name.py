@@ -243,7 +243,7 @@ def test_account_settings_apply_to_table_row_of_same_name(uri, way):
     "name", ["sbc:0", "sbc:65536", "sbc:x", "sip:sbc", "s b c", "a;lr", "a>:1"]
 )
 def test_invalid_our_name_is_rejected(name: str) -> None:
-    with pytest.raises(ValidationError, match="is no host name with a port"):
+    with pytest.raises(ValidationError, match="is not a host name with a port"):
         GatewaySettings.model_validate({"uri": "sip:192.0.2.50", "our_name": name})
 
 

@@ -165,7 +165,7 @@ def test_sloppy_but_unambiguous_values_are_accepted() -> None:
     assert reader.carriers([carrier | {"gwlist": None}], set())["c1"].listed == []
     users = [{"id": 4, "username": "Bob", "groupid": 0}, {"id": 5, "groupid": None}]
     assert reader.users(users) == {"Bob": 0}
-    assert reader.mistakes == [("dr_groups", 5, "groupid names no group")]
+    assert reader.mistakes == [("dr_groups", 5, "groupid is empty")]
     sets = reader.groups("dispatcher", [OPENSIPS | {"id": at, "setid": at % 2} for at in (1, 2, 3)])
     assert {at: [each.number for each in sets[at]] for at in sets} == {0: [2], 1: [1, 3]}
 
@@ -185,29 +185,37 @@ def test_load_balancer_capacity_is_that_of_scarcest_resource() -> None:
 @pytest.mark.parametrize(
     ("table", "row", "reason"),
     [
-        ("dispatcher", {**OPENSIPS, "destination": "sip:a b"}, "destination 'sip:a b' is no SIP"),
+        (
+            "dispatcher",
+            {**OPENSIPS, "destination": "sip:a b"},
+            "destination 'sip:a b' is not a SIP",
+        ),
         ("dispatcher", {**OPENSIPS, "weight": "fs://x"}, "FreeSWITCH"),
         ("dispatcher", {**OPENSIPS, "weight": "many"}, "many"),
         ("dispatcher", {**OPENSIPS, "weight": "1.05"}, "weight '1.05'"),
-        ("dispatcher", {**KAMAILIO, "id": 7, "attrs": "duid=a\x07"}, "no name"),
+        ("dispatcher", {**KAMAILIO, "id": 7, "attrs": "duid=a\x07"}, "not a valid gateway name"),
         ("load_balancer", {"id": 7, "dst_uri": "sip:a b", "resources": "a=1"}, "dst_uri 'sip:a b'"),
         ("load_balancer", {"id": 7, "dst_uri": "sip:a", "resources": "a=fs://b"}, "FreeSWITCH"),
         ("load_balancer", {"id": 7, "dst_uri": "sip:a", "resources": "pstn"}, "pstn"),
-        ("load_balancer", {"id": 7, "dst_uri": "sip:a", "resources": ""}, "name no capacity"),
+        ("load_balancer", {"id": 7, "dst_uri": "sip:a", "resources": ""}, "has no valid capacity"),
         ("load_balancer", {"id": 7, "dst_uri": "sip:a", "resources": "a=1;pstn=0"}, "pstn=0"),
         ("load_balancer", {"id": 7, "dst_uri": "sip:a", "resources": f"a={1 << 31}"}, "2147483648"),
         *(
-            ("dr_gateways", {**GATEWAY, "id": 7, "gwid": name}, "no name")
+            ("dr_gateways", {**GATEWAY, "id": 7, "gwid": name}, "not a valid gateway name")
             for name in ("", "a\x07", "ü" * (GATEWAY_NAME_BYTES // 2 + 1))
         ),
-        ("dr_gateways", {**GATEWAY, "id": 7}, "there is another gateway gw1"),
+        ("dr_gateways", {**GATEWAY, "id": 7}, "duplicate gateway gw1"),
         ("dr_gateways", {**GATEWAY, "id": 7, "address": "10.2.0.0/24"}, "10.2.0.0/24"),
         ("dr_gateways", {**GATEWAY, "id": 7, "strip": -1}, "strip -1"),
         ("dr_gateways", {**GATEWAY, "id": 7, "strip": 1 << 30}, "strip '1073741824'"),
         ("dispatcher", {**OPENSIPS, "priority": -1 << 31}, "priority '-2147483648'"),
         ("dr_gateways", {**GATEWAY, "id": 7, "pri_prefix": "4.9E+3"}, "pri_prefix '4.9E+3'"),
         ("dr_gateways", {**GATEWAY, "id": 7, "probe_mode": 3}, "probe_mode 3"),
-        ("dr_gateways", {**GATEWAY, "id": 7, "gwid": "b", "socket": "udp:eth0"}, "is no address"),
+        (
+            "dr_gateways",
+            {**GATEWAY, "id": 7, "gwid": "b", "socket": "udp:eth0"},
+            "is not an IP address",
+        ),
     ],
 )
 def test_invalid_row_is_reported_and_other_rows_are_loaded(
@@ -228,7 +236,7 @@ def test_socket_of_another_node_falls_back_to_default_listener():
     assert entry.socket == ""
     assert reader.mistakes == []
     (loss,) = reader.losses
-    assert loss == ("dr_gateways", 1, "socket 'udp:192.0.2.7' is none of [listen] udp")
+    assert loss == ("dr_gateways", 1, "socket 'udp:192.0.2.7' is not in [listen] udp")
 
 
 @pytest.mark.parametrize(
@@ -249,7 +257,7 @@ def test_socket_column_resolves_to_a_listener(socket: str, listener: str) -> Non
 
 
 def test_socket_with_unknown_port_is_rejected() -> None:
-    with pytest.raises(ValueError, match="none of"):
+    with pytest.raises(ValueError, match="is not in"):
         socket_in("udp:192.0.2.2:5060", LISTENERS)
 
 
@@ -283,7 +291,7 @@ def test_each_of_many_rules_is_found() -> None:
 
 @pytest.mark.parametrize("written", ["+44 (0)20", "33.0", "4.93E+10", "33;34", "ü", "a,b"])
 def test_ambiguous_prefix_is_rejected(written: str) -> None:
-    with pytest.raises(ValueError, match="write digits alone"):
+    with pytest.raises(ValueError, match="use digits only"):
         prefix_in({"prefix": written}, "prefix")
 
 
@@ -378,14 +386,14 @@ def test_gwlist_drops_only_unknown_gateways() -> None:
     assert rules_from(rules.pop((0, b"4")))[0].order == "W"
     assert set(rules) == {(0, b"1"), (0, b"1" * LONGEST), (3_000_000_000, b"1")}
     assert reader.losses == [
-        ("dr_carriers", 4, "gwlist names gw9, which there is not"),
-        ("dr_rules", 5, "gwlist names gw9, #c2, which there is not"),
+        ("dr_carriers", 4, "gwlist refers to unknown gw9"),
+        ("dr_rules", 5, "gwlist refers to unknown gw9, #c2"),
     ]
     assert reader.mistakes == [
-        ("dr_rules", 7, "groupid names no group"),
-        ("dr_rules", 3, "gwlist names gw9, which there is not"),
+        ("dr_rules", 7, "groupid is empty"),
+        ("dr_rules", 3, "gwlist refers to unknown gw9"),
         ("dr_rules", 9, f"a prefix has at most {LONGEST} digits"),
-        ("dr_rules", 10, "there is no time zone 'never'"),
+        ("dr_rules", 10, "unknown time zone 'never'"),
     ]
 
 
@@ -403,7 +411,7 @@ def test_gateways_beyond_capacity_are_reported() -> None:
     (members,) = reader.groups("dr_gateways", rows).values()
     assert len(members) == GATEWAYS - 1
     assert reader.mistakes == [
-        ("dr_gateways", GATEWAYS - left, "there is room for 4,096 gateways and carriers")
+        ("dr_gateways", GATEWAYS - left, "the limit of 4,096 gateways and carriers is reached")
         for left in (2, 1)
     ]
 
@@ -499,9 +507,9 @@ def test_media_relay_rows() -> None:
     assert reader.engines(rows) == ["192.0.2.7:2223", "192.0.2.8:22222=2", "3 == 192.0.2.9:2224"]
     unix, nothing, kamailio, negative, third = reader.mistakes
     assert (unix.row, third.row) == (3, 7)
-    assert negative == ("rtpengine", 6, "set_id -1 is less than 0")
-    assert unix.reason.startswith("socket 'unix:/run/engine' is no address")
-    assert nothing.reason == "socket names no engine"
+    assert negative == ("rtpengine", 6, "set_id -1 is negative")
+    assert unix.reason.startswith("socket 'unix:/run/engine' is not an IP address")
+    assert nothing.reason == "socket lists no media relay"
     assert kamailio.reason == "no column 'socket'"
     assert len(reader.engines([{**rows[1], "id": n} for n in range(ENGINES + 1)])) == ENGINES
     assert len(reader.engines([rows[1], *[rows[0]] * ENGINES])) == ENGINES - 1, "not half a row"

@@ -369,5 +369,5 @@ def test_full_share_admits_all_and_zero_share_none():
 
 def test_algorithm_names_are_case_insensitive_and_accept_the_old_alias():
     assert [number_of(name) for name in ("Feedback", "history")] == [FEEDBACK, SBT]
-    with pytest.raises(ValueError, match=r"no algorithm x: use one of TAILDROP, .*, HISTORY"):
+    with pytest.raises(ValueError, match=r"unknown algorithm x: use one of TAILDROP, .*, HISTORY"):
         number_of("x")

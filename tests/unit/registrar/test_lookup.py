@@ -37,7 +37,7 @@ def test_sips_contact_is_not_routed_to_its_udp_source(registrar, uri):
 
 def test_next_hop_must_be_a_sip_uri():
     assert target_for(b"sip:a@h1", b"sips:edge").next_hop == b"sips:edge"
-    with pytest.raises(ValueError, match="next hop"):
+    with pytest.raises(ValueError, match="next_hop"):
         target_for(b"sip:a@h1", b"192.0.2.1")
 
 

@@ -127,12 +127,12 @@ def test_cidr_notation_in_ip_column(ip, mask, shown):
 @pytest.mark.parametrize(
     ("row", "reason"),
     [
-        ([b"1", b"10.2.0.0/24", b"16"], "'10.2.0.0/24' has another mask, 16, in its column"),
-        ([b"1", b"10.2.0.0/33", b"32"], "'10.2.0.0/33' is no address"),
-        ([b"1", b"::ffff:10.2.0.0/64", b"32"], "'::ffff:10.2.0.0/64' is no address"),
-        ([b"1", b"gw.example.com", b"32"], "'gw.example.com' is no address"),
-        ([b"0,", b"10.2.0.0", b"32"], "grp '0,' is no number from 0 to 4294967295"),
-        ([b"1", b"10.2.0.0", b"33"], "10.2.0.0 has a mask of 33: 0 to 32"),
+        ([b"1", b"10.2.0.0/24", b"16"], "'10.2.0.0/24' conflicts with the mask column, 16"),
+        ([b"1", b"10.2.0.0/33", b"32"], "'10.2.0.0/33' is not an IP address"),
+        ([b"1", b"::ffff:10.2.0.0/64", b"32"], "'::ffff:10.2.0.0/64' is not an IP address"),
+        ([b"1", b"gw.example.com", b"32"], "'gw.example.com' is not an IP address"),
+        ([b"0,", b"10.2.0.0", b"32"], "grp '0,' is not a number from 0 to 4294967295"),
+        ([b"1", b"10.2.0.0", b"33"], "10.2.0.0 has an invalid mask 33: use 0 to 32"),
     ],
 )
 def test_invalid_row_is_reported(row, reason):

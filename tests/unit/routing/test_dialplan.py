@@ -82,14 +82,14 @@ def test_lowest_priority_value_wins_then_first_row():
 @pytest.mark.parametrize(
     ("rule", "told"),
     [
-        ({"match_exp": "(1"}, "is no expression"),
-        ({"match_exp": "^0{4930123456789}"}, "is no expression"),
-        ({"match_exp": "[[:graph:]]"}, "has a class [:graph:]"),
+        ({"match_exp": "(1"}, "is not a valid Python regular expression"),
+        ({"match_exp": "^0{4930123456789}"}, "is not a valid Python regular expression"),
+        ({"match_exp": "[[:graph:]]"}, "uses the unsupported character class [:graph:]"),
         ({"match_exp": "1", "subst_exp": "(1)", "repl_exp": r"\1\2"}, r"\2, which its subst"),
         ({"match_exp": "1", "repl_exp": "$rU"}, "has a variable"),
-        ({"match_exp": "1", "match_op": "2"}, "has a match_op 2"),
+        ({"match_exp": "1", "match_op": "2"}, "has an invalid match_op 2"),
         ({"match_exp": "1", "timerec": "20260101T000000"}, "has a timerec"),
-        ({"match_exp": "1", "pr": "high"}, "pr 'high' is no number"),
+        ({"match_exp": "1", "pr": "high"}, "pr 'high' is not a number"),
     ],
 )
 def test_invalid_rule_is_reported_and_skipped(rule, told):

@@ -615,7 +615,7 @@ def test_reason_for_unusable_target_is_logged(tmp_path):
     last.data = last.data.replace(b"Via: SIP/2.0/UDP 192.0.2.1:", b"Lost: ")
     assert kit.answer(last, 200)[-1].line == "502 Bad Gateway"
     assert [(event, *fields.values()) for _, event, fields in kit.world.log.events] == [
-        ("target unusable", b"sips:1@192.0.2.2", "sips needs TLS, which is not served"),
+        ("target unusable", b"sips:1@192.0.2.2", "sips requires a TLS listener"),
         ("host name not resolved", "no such name"),
         ("response unusable", b"sip:1@192.0.2.2", "Via: the response is for us"),
     ]

@@ -222,7 +222,7 @@ def test_domain_that_declines_udp_is_reached_over_tcp():
     }
     hop = NextHop(b"example.com", 0, b"")
     declined = Located((), "the domain offers no SIP over UDP")
-    silent = Located((), "DNS does not answer")
+    silent = Located((), "DNS timeout")
     refusal = zone[b"_sip._udp.example.com", "SRV"]
     for by_tcp, located in ((DnsAnswer(), declined), (refusal, declined), (FAILED, silent)):
         zone[b"_sip._tcp.example.com", "SRV"] = by_tcp
@@ -256,12 +256,12 @@ def test_srv_failover_order_with_ports():
         (
             NextHop(b"example.com", 5060, b""),
             {(b"example.com", "A"): FAILED},
-            "DNS does not answer",
+            "DNS timeout",
         ),
         (
             NextHop(b"example.com", 0, b"udp"),
             {(b"_sip._udp.example.com", "SRV"): FAILED, (b"example.com", "A"): a(b"192.0.2.1")},
-            "DNS does not answer",
+            "DNS timeout",
         ),
         (
             NextHop(b"example.com", 0, b"udp"),

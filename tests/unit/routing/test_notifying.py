@@ -46,4 +46,6 @@ def test_first_notify_times_out_early_and_final_timeout_is_not_logged(flow, numb
     tell(flow, number, left)
     flow.run(["wait 10.1"])
     assert bool(flow.run(["wait 30"])) == (number > FIRST)
-    assert [event for _, event, _ in flow.world.log.events] == ["watcher is silent"] * bool(left)
+    assert [event for _, event, _ in flow.world.log.events] == [
+        "NOTIFY to subscriber timed out"
+    ] * bool(left)

@@ -307,7 +307,7 @@ def test_http_query_encoding_round_trip():
 )
 def test_invalid_http_query_raises_value_error(url, body, kind):
     check_question(LONGEST, b"x" * bounds.HTTP_QUESTION_BYTES, "x" * 128)
-    with pytest.raises(ValueError, match=r"no http|at most|content type"):
+    with pytest.raises(ValueError, match=r"not an http|must not exceed|at most|content type"):
         check_question(url, body, kind)
 
 
@@ -401,20 +401,20 @@ def test_invalid_sql_call_is_a_policy_error(kit, call):
 @pytest.mark.parametrize(
     ("statement", "reason"),
     [
-        ("UPDATE routes SET cost = 0", "begins with SELECT"),
-        ("SELECTED", "begins with SELECT"),
-        ("", "begins with SELECT"),
-        ("SELECT '49'", "no ' in it"),
-        ('SELECT "49"', 'no " in it'),
-        ("SELECT 1 \\G", r"no \\ in it"),
-        ("SELECT 1; DROP TABLE routes", "no ; in it"),
-        ("SELECT 1 -- all of it", "no -- in it"),
-        ("SELECT 1 # all of it", "no # in it"),
-        ("SELECT /*!50000 1 */ 2", r"no /\* in it"),
-        ("SELECT prefix INTO OUTFILE :f FROM routes", "no INTO in it"),
-        ("SELECT 1 FROM routes for  update", "no for  update in it"),
-        ("SELECT :a, :b", "no other: a, b"),
-        ("SELECT 1".ljust(SQL_STATEMENT_BYTES + 1), "letters"),
+        ("UPDATE routes SET cost = 0", "must begin with SELECT"),
+        ("SELECTED", "must begin with SELECT"),
+        ("", "must begin with SELECT"),
+        ("SELECT '49'", "not contain ':"),
+        ('SELECT "49"', 'not contain ":'),
+        ("SELECT 1 \\G", r"not contain \\:"),
+        ("SELECT 1; DROP TABLE routes", "not contain ;:"),
+        ("SELECT 1 -- all of it", "not contain --:"),
+        ("SELECT 1 # all of it", "not contain #:"),
+        ("SELECT /*!50000 1 */ 2", r"not contain /\*:"),
+        ("SELECT prefix INTO OUTFILE :f FROM routes", "not contain INTO:"),
+        ("SELECT 1 FROM routes for  update", "not contain for  update:"),
+        ("SELECT :a, :b", "do not match: a, b"),
+        ("SELECT 1".ljust(SQL_STATEMENT_BYTES + 1), "characters"),
     ],
 )
 def test_invalid_query_statement_is_rejected(statement, reason):
@@ -425,17 +425,17 @@ def test_invalid_query_statement_is_rejected(statement, reason):
 @pytest.mark.parametrize(
     ("statement", "reason"),
     [
-        ("SELECT 1", "begins with INSERT"),
-        ("DROP TABLE routes", "begins with INSERT"),
-        ("UPDATE routes SET gateway = 'x'", "no ' in it"),
-        ('UPDATE routes SET gateway = "x"', 'no " in it'),
-        ("UPDATE routes SET cost = 1 \\G", r"no \\ in it"),
-        ("DELETE FROM routes; DROP TABLE routes", "no ; in it"),
-        ("DELETE FROM routes -- WHERE cost = 1", "no -- in it"),
-        ("DELETE FROM routes # WHERE cost = 1", "no # in it"),
-        ("DELETE FROM routes /* WHERE */", r"no /\* in it"),
-        ("INSERT INTO routes SELECT 1 INTO DUMPFILE :f", "no DUMPFILE in it"),
-        ("INSERT INTO routes SELECT 1 INTO outfile :f", "no outfile in it"),
+        ("SELECT 1", "must begin with INSERT"),
+        ("DROP TABLE routes", "must begin with INSERT"),
+        ("UPDATE routes SET gateway = 'x'", "not contain ':"),
+        ('UPDATE routes SET gateway = "x"', 'not contain ":'),
+        ("UPDATE routes SET cost = 1 \\G", r"not contain \\:"),
+        ("DELETE FROM routes; DROP TABLE routes", "not contain ;:"),
+        ("DELETE FROM routes -- WHERE cost = 1", "not contain --:"),
+        ("DELETE FROM routes # WHERE cost = 1", "not contain #:"),
+        ("DELETE FROM routes /* WHERE */", r"not contain /\*:"),
+        ("INSERT INTO routes SELECT 1 INTO DUMPFILE :f", "not contain DUMPFILE:"),
+        ("INSERT INTO routes SELECT 1 INTO outfile :f", "not contain outfile:"),
     ],
 )
 def test_invalid_write_statement_is_rejected(statement, reason):
@@ -465,17 +465,17 @@ def test_number_of_query_parameters_is_limited():
         statement = "SELECT " + ", ".join(f":{name}" for name in values)
         if count == SQL_VALUES:
             encode_query(statement, values, 1.0)
-    with pytest.raises(ValueError, match=f"letters and {SQL_VALUES} values"):
+    with pytest.raises(ValueError, match=f"characters and {SQL_VALUES} values"):
         encode_query(statement, values, 1.0)
 
 
 def test_oversized_value_or_invalid_timeout_is_rejected():
     statement = "SELECT :a".ljust(SQL_STATEMENT_BYTES)
     encode_query(statement, {"a": b"x" * SQL_VALUE_BYTES}, SQL_SECONDS)
-    with pytest.raises(ValueError, match="has at most"):
+    with pytest.raises(ValueError, match="must not exceed"):
         encode_query("SELECT :a", {"a": b"x" * (SQL_VALUE_BYTES + 1)}, 1.0)
     for seconds in (0, -1, SQL_SECONDS + 1, float("nan")):
-        with pytest.raises(ValueError, match="may take"):
+        with pytest.raises(ValueError, match="timeout must be"):
             encode_query("SELECT 1", {}, seconds)
 
 
@@ -492,7 +492,7 @@ def test_surrogate_bool_and_unused_parameters():
     assert decode_query(encode_query("SELECT :a", {"a": "x\udcff"}, 1.0))[2] == {"a": "x?"}
     with pytest.raises(TypeError, match="not True"):
         encode_query("SELECT :a", {"a": True}, 1.0)
-    with pytest.raises(ValueError, match="and no other: b"):
+    with pytest.raises(ValueError, match="do not match: b"):
         encode_query("SELECT :a", {"a": 1, "b": 2}, 1.0)
 
 
@@ -506,7 +506,7 @@ def test_enum_member_is_encoded_as_its_value():
     "fields", [[], [b"1"], [None, b"x"], [b"1", None], [b"x", b"y"], [b"1", b"x", b"n"]]
 )
 def test_malformed_encoded_query_is_rejected(fields):
-    with pytest.raises(ValueError, match=r"cut short|invalid literal"):
+    with pytest.raises(ValueError, match=r"truncated query|invalid literal"):
         decode_query(fields)
 
 

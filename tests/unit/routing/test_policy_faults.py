@@ -106,7 +106,7 @@ def test_missing_await_is_a_policy_error(tmp_path: Path, name: str) -> None:
     assert answer.line == "500 Server Internal Error"
     assert kit.count("sipherd:policy_errors") == 1
     (told,) = [each for each in kit.log if each.startswith("policy failed")]
-    assert f"nobody has awaited {name.partition(',')[0]}()" in told
+    assert f"missing await for {name.partition(',')[0]}()" in told
     assert kit.count("registrar:accepted_regs") == 0
 
 
@@ -139,27 +139,31 @@ def test_lookup_may_be_started_before_it_is_awaited(
 
 
 SENSELESS = {
-    "request.hide(call_id='a b')": "no Call-ID begins with b'a b'",
-    "await request.http_get('ftp://192.0.2.80/')": "is no http or https URL",
-    "request.add_path()": "only a REGISTER has a Path",
-    "request.count('calls', -1)": "a figure only rises",
-    "await request.relay_to(request.routes('030'), resource='x')": "have no resources",
-    "await request.transfer()": "only a REFER within a call transfers it",
-    "await request.transfer(on_leave='stay')": "on_leave is go on or cancel",
-    "await request.transfer(notify='all')": "notify is progress or result or never",
-    "await request.transfer(music='moh')": "nobody can wait at b'moh'",
-    "request.park('700', seconds=0)": "somebody waits for 1 to 86400 seconds",
-    "request.park('700', seconds=86_401)": "somebody waits for 1 to 86400 seconds",
-    "request.park('700', back_to='bob')": "nobody can be called at b'bob'",
-    "request.park('700', music='moh')": "nobody can be called at b'moh'",
-    "request.on_hang_up('tel:1')": "nobody can be called at b'tel:1'",
-    "request.relay(); request.anchor_media()": "anchor_media() comes before the first relay()",
-    "request.anchor_media(networks=('in',))": "networks are two names",
-    "request.anchor_media(codecs='PCMA')": "codecs are names",
-    "request.anchor_media(caller='jabber')": "a side speaks",
-    "request.log('called', level='loud')": "a level is debug, info, warning, error, not loud",
-    "await request.send_request('INVITE', 'sip:bob@192.0.2.2')": "a policy sends no INVITE",
-    "target_for('sip:192.0.2.8', next_hop='192.0.2.9:5060')": "a next hop is a SIP URI",
+    "request.hide(call_id='a b')": "b'a b' is not a valid Call-ID prefix",
+    "await request.http_get('ftp://192.0.2.80/')": "is not an http or https URL",
+    "request.add_path()": "Path can be added only to a REGISTER",
+    "request.count('calls', -1)": "a counter can only increase",
+    "await request.relay_to(request.routes('030'), resource='x')": "resource cannot be used",
+    "await request.transfer()": "transfer() needs an in-dialog REFER",
+    "await request.transfer(on_leave='stay')": "on_leave must be go on or cancel",
+    "await request.transfer(notify='all')": "notify must be progress or result or never",
+    "await request.transfer(music='moh')": "music must be a SIP URI or 'hold', not b'moh'",
+    "request.park('700', seconds=0)": "the parking time must be 1 to 86400 seconds",
+    "request.park('700', seconds=86_401)": "the parking time must be 1 to 86400 seconds",
+    "request.park('700', back_to='bob')": "b'bob' is not a SIP URI",
+    "request.park('700', music='moh')": "b'moh' is not a SIP URI",
+    "request.on_hang_up('tel:1')": "b'tel:1' is not a SIP URI",
+    "request.relay(); request.anchor_media()": (
+        "anchor_media() must be called before the first relay()"
+    ),
+    "request.anchor_media(networks=('in',))": "networks must be two interface names",
+    "request.anchor_media(codecs='PCMA')": "codecs must be a sequence of names",
+    "request.anchor_media(caller='jabber')": "a media profile must be one of",
+    "request.log('called', level='loud')": (
+        "level must be one of debug, info, warning, error, not loud"
+    ),
+    "await request.send_request('INVITE', 'sip:bob@192.0.2.2')": "a policy cannot originate INVITE",
+    "target_for('sip:192.0.2.8', next_hop='192.0.2.9:5060')": "next_hop must be a SIP URI",
     "request.challenge()": "challenge() needs [auth] enabled = true",
     "await request.authorize()": "authorize() needs [auth] enabled = true",
 }
@@ -168,14 +172,14 @@ LACKING = {
     "await request.sql_execute('DELETE FROM calls')": "this node has no databases",
     "request.pipe('calls', 1)": "this node has no pipes",
     "request.ban('192.0.2.9', 60)": "ban() needs [flood] enabled = true",
-    "request.count('calls')": "this node has no figures",
+    "request.count('calls')": "this node has no custom counters",
     "request.profile_size('caller')": "[dialog] is not enabled",
     "await request.transfer()": "transfer() needs [dialog] enabled = true",
     "request.park('700')": "park(), fetch() and on_hang_up() need [dialog] enabled = true",
     "await request.fetch('700', strangers=True)": "need [dialog] enabled = true",
     "request.on_hang_up('sip:1@x')": "need [dialog] enabled = true",
     "await request.relay_to('carriers')": "this node has no gateways",
-    "request.routes('030')": "no [gateways] have table",
+    "request.routes('030')": "no [gateways] set has table",
 }
 
 
@@ -254,4 +258,4 @@ def test_error_is_identified_and_logged_by_its_last_frames() -> None:
 def test_all_unawaited_calls_are_named_in_log(tmp_path):
     kit = guarded(tmp_path, "request.sleep(1); request.http_get('http://192.0.2.80/')")
     kit.request("OPTIONS", "sip:example.com")
-    assert "nobody has awaited sleep(), http_get()" in kit.log[-1]
+    assert "missing await for sleep(), http_get()" in kit.log[-1]

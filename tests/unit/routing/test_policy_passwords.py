@@ -155,14 +155,14 @@ def test_ha1_is_stored_in_column_of_its_algorithm(password, hashes):
     assert rows_of(question, password)[0][3:6] == hashes
     with pytest.raises(ValueError, match="1 to 256 bytes"):
         rows_of(question, b"p" * 257)
-    with pytest.raises(TypeError, match="a password is a text, not bytearray"):
+    with pytest.raises(TypeError, match="a password must be str or bytes, not bytearray"):
         rows_of(question, bytearray(password))
 
 
 def test_find_password_must_be_async(tmp_path):
     file = tmp_path / "policy.py"
     file.write_text("def find_password(s, n, r): pass\nasync def on_request(request): pass\n")
-    with pytest.raises(ConfigError, match="find_password is no `async def`"):
+    with pytest.raises(ConfigError, match="find_password must be an `async def`"):
         load_policy(file)
 
 

@@ -73,4 +73,4 @@ def test_unknown_listener_yields_500(tmp_path: Path) -> None:
     world = World(tmp_path, on_request)
     sent = world.deliver(Telephone("alice", ALICE).request("INVITE", "sip:100@example.com"), ALICE)
     assert str(sent[-1]) == "192.0.2.1:5060 500 Server Internal Error"
-    assert "none of the listeners: 192.0.2.100:5060" in str(world.log.events)
+    assert "is not one of the listeners: 192.0.2.100:5060" in str(world.log.events)

@@ -82,9 +82,9 @@ def test_pipe_counts_survive_worker_restart(tmp_path):
     ("ask", "said"),
     [
         (lambda request: request.pipe("new"), "not declared"),
-        (lambda request: request.pipe("new", -1), "a limit is"),
-        (lambda request: request.pipe("new", 2**31), "a limit is"),
-        (lambda request: request.pipe("new", 1, "LEAKY"), "no algorithm LEAKY"),
+        (lambda request: request.pipe("new", -1), "limit must be"),
+        (lambda request: request.pipe("new", 2**31), "limit must be"),
+        (lambda request: request.pipe("new", 1, "LEAKY"), "unknown algorithm LEAKY"),
     ],
 )
 def test_invalid_pipe_call_yields_500(ask, said, tmp_path):

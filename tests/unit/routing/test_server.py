@@ -99,7 +99,7 @@ def test_two_tasks_cannot_await_same_pending(kit):
     first, second = run(kit, work), run(kit, work)
     shared.finish(7)
     assert (first, second) == ([7], [])
-    assert "what nobody will ever finish" in kit.log[-1]
+    assert "an object that sipherd cannot complete" in kit.log[-1]
 
 
 def test_awaiting_unstarted_pending_is_an_error(kit):
@@ -107,7 +107,7 @@ def test_awaiting_unstarted_pending_is_an_error(kit):
         return await Pending()
 
     assert run(kit, work) == []
-    assert "what nobody will ever finish" in kit.log[-1]
+    assert "an object that sipherd cannot complete" in kit.log[-1]
 
 
 def test_task_for_another_node_does_not_block_other_tasks(kit):
@@ -138,6 +138,6 @@ def test_task_errors_are_logged(kit):
     assert run(kit, unfinished) == [None]
     assert run(kit, wrong) == []
     first, second = kit.log
-    assert "nobody has awaited sleep()" in first
+    assert "missing await for sleep()" in first
     assert f"'at': '{__file__}:" in second, "and not where we have noticed it"
     assert kit.count("sipherd:policy_errors") == 2

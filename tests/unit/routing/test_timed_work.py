@@ -95,7 +95,7 @@ def test_task_never_runs_concurrently(kit):
     [
         ("@every(0.9)\nasync def x(server): pass", "takes 1 to 2592000 seconds, not 0.9"),
         ("@every(2592001)\nasync def x(server): pass", "takes 1 to"),
-        ("@every(5)\ndef x(server): pass", "stands before an `async def`"),
+        ("@every(5)\ndef x(server): pass", "must decorate an `async def`"),
         ("\n".join(f"@every(5)\nasync def x{n}(s): pass" for n in range(33)), "more than 32"),
     ],
 )

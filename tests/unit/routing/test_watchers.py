@@ -130,8 +130,8 @@ def test_watcher_over_subscription_limit_gets_503(office):
     assert office.subscribe("101", "102").status == 200, "what he has goes on"
     assert office.subscribe("103", "102").status == 200
     assert office.world.count("sipherd:subscriptions_refused") == 1
-    (said,) = [each for _, event, each in office.world.log.events if "refused" in event]
-    assert str(said.pop("reason")) == "who watches 1000 users gets no more"
+    (said,) = [each for _, event, each in office.world.log.events if "rejected" in event]
+    assert str(said.pop("reason")) == "the subscriber has reached the limit of 1000 subscriptions"
     office.notifying.hear(listed([]))
     assert office.subscribe("101", "103").status == 200, "he has given some up"
     who = {"watcher": b"sip:101@example.com", "source": b"192.0.2.1"}

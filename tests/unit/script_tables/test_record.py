@@ -81,7 +81,7 @@ def test_one_of_two_concurrent_sets_wins():
 def test_numeric_string_can_be_incremented():
     record = Record().set(b"-5", FOR_EVER, mark(NOW, 1), NOW)
     assert counted(record, 2, at_ms=NOW + 1).value(NOW + 1) == -4
-    with pytest.raises(ValueError, match="has a text there"):
+    with pytest.raises(ValueError, match="stored value is a string"):
         counted(Record().set(b"5 calls", FOR_EVER, mark(NOW, 1), NOW), 2, at_ms=NOW + 1)
 
 

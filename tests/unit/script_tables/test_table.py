@@ -120,11 +120,11 @@ def test_numbers_are_limited_to_62_bits(bench):
     for sign in (1, -1):
         bench.table.set("a", sign * (2**62 - 1))
         bench.table.increment("a", sign)
-        with pytest.raises(ValueError, match="at most"):
+        with pytest.raises(ValueError, match="must not exceed"):
             bench.table.increment("a", sign)
         assert bench.table.get("a") == sign * 2**62
     bench.table.set("a", "9" * 18)
-    with pytest.raises(ValueError, match="at most"):
+    with pytest.raises(ValueError, match="must not exceed"):
         bench.table.increment("a", 2**62)
 
 
@@ -243,5 +243,5 @@ def test_key_value_and_lifetime_limits(bench):
     with pytest.raises(TypeError):
         table.get(None)
     for seconds in (-1, 2**64 // 1_000, float("nan")):
-        with pytest.raises(ValueError, match="lives"):
+        with pytest.raises(ValueError, match="invalid lifetime"):
             table.set("a", 1, seconds=seconds)

@@ -132,7 +132,7 @@ def test_methods():
         data = REGISTER.replace(b"REGISTER", method.encode())
         m = parse(data)
         assert m.method == m.cseq_method == method
-    with pytest.raises(BadMessage, match="not the request's"):
+    with pytest.raises(BadMessage, match="does not match the request"):
         parse(REGISTER.replace(b"42 REGISTER", b"42 register"))
 
 
@@ -223,7 +223,7 @@ def test_body_is_content_length_bytes():
     assert parse(without).body == SDP
     assert parse(without).content_length == -1
     for more in (INVITE[:-1], RESPONSE.replace(b"Length: 0", b"Length: 1")):
-        with pytest.raises(BadMessage, match="more than there is"):
+        with pytest.raises(BadMessage, match="larger than the body"):
             parse(more)
 
 
@@ -311,7 +311,7 @@ def test_overlong_utf8_is_rejected(least, overlong):
 )
 def test_duplicate_singleton_header_is_rejected(name):
     lines = b"%b: a\r\n%b: A\r\n" % (name, name)
-    with pytest.raises(BadMessage, match="twice"):
+    with pytest.raises(BadMessage, match="Conflicting"):
         parse(b"ACK sip:h SIP/2.0\r\n" + lines + b"\r\n")
 
 

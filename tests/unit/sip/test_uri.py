@@ -173,14 +173,14 @@ def test_escape_round_trip():
     ("uri", "host", "fault"),
     [
         (b"tel:+4930123", None, "only sip and sips"),
-        (b"sip:a@b", b"c;x", "read as something else"),
-        (b"sip:a@b", b"", "is no URI"),
+        (b"sip:a@b", b"c;x", "is not a valid user or host"),
+        (b"sip:a@b", b"", "is not a valid URI"),
     ],
 )
 def test_uri_with_rejects_invalid_parts(uri, host, fault):
     with pytest.raises(ValueError, match=fault):
         uri_with(parse_uri(uri), b"bob", host, None)
-    with pytest.raises(ValueError, match="read as something else"):
+    with pytest.raises(ValueError, match="is not a valid user or host"):
         uri_with(parse_uri(b"sip:a@b"), b"bob:password", None, None)
 
 

@@ -39,7 +39,7 @@ CHANGE=31 DIALPLAN=32 ANSWERED=0 UNAVAILABLE=1 FAILED=2 TOO_LARGE=3 TOO_MANY=4 T
 def test_message_round_trips_and_truncation_is_rejected(said, encode, decode):
     assert decode(encode(said)) == said
     for end in (3, -1, -4):
-        with pytest.raises(ValueError, match="cut short"):
+        with pytest.raises(ValueError, match="truncated"):
             decode(encode(said)[:end])
 
 

@@ -480,7 +480,7 @@ def test_store_that_rejects_writes_is_down_until_a_write_succeeds(server, log, l
     store.ask(store.place)
     assert (store.lives, len(lines)) == (2, 1), "others may have been written to meanwhile"
     store.ask(store.replace, [])
-    assert "database is back database=redis://:***@memory" in lines[1]
+    assert "database is up again database=redis://:***@memory" in lines[1]
     store.is_well = lambda: False
     with pytest.raises(Unavailable, match="cut off"):
         store.ask(store.place)

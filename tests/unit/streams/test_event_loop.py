@@ -212,7 +212,7 @@ def test_refused_connection_is_reported_at_once(monkeypatch: pytest.MonkeyPatch)
         (told,) = server.log.warnings
         assert told[0] == "connection failed"
         assert told[1]["to"] == b"127.0.0.1:%d" % port
-        assert told[1]["reason"] == "nobody answers there"
+        assert told[1]["reason"] == "connection attempt failed"
         now = time.monotonic() + 300  # and again if it persists
         monkeypatch.setattr(time, "monotonic", lambda: now)
         server.send(address_by(address_of(b"127.0.0.1", port), TCP), REQUEST % (3, 3))
@@ -264,7 +264,7 @@ def test_outgoing_connect_times_out_after_four_seconds(handshakes, monkeypatch) 
                 server.loop.timers.fire_due(began + seconds)
                 left.append((len(server.loop.connections), len(server.workers.unsent)))
         assert left == [(1, 0), (0, 1)]
-        told = {"to": to.hostport, "reason": "it took too long to begin"}
+        told = {"to": to.hostport, "reason": "handshake timeout"}
         assert server.log.warnings == [("connection failed", told)]
 
 
@@ -311,7 +311,7 @@ def test_connection_limits_are_enforced(bound: str) -> None:
         assert third.recv(10) == b""
         assert server.counters.values[counters.STREAMS_REFUSED] == 1
         told = {"source": b"127.0.0.1:%d" % third.getsockname()[1], "open": 2}
-        assert server.log.warnings == [("connection refused", told)]
+        assert server.log.warnings == [("connection limit reached", told)]
         assert len(server.loop.connections) == 2
 
 
@@ -658,7 +658,7 @@ def test_closed_connection_frees_its_buffers():
         (connection,) = server.loop.connections.values()
         assert connection.unfinished() > 9_000
         connection.unsent = connection.output = b"never to be written"
-        server.loop.close(connection, "it does not read")
+        server.loop.close(connection, "peer is not reading")
         assert (connection.unfinished(), connection.unsent, connection.output) == (0, b"", b"")
         assert phone.recv(99) == b"", "nothing overtakes what waits"
         server.loop.timers.fire_due(server.loop.now + 21)

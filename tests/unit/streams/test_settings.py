@@ -173,29 +173,32 @@ def test_wrong_file_contents_are_explained(pki: Path, tmp_path: Path) -> None:
     signed = openssl("crl2pkcs7", "-nocrl", "-certfile", crt)
     for data, reason in (
         (b" \n", "is empty"),
-        (b"hello", "is no certificate in PEM form"),
-        (crt.read_bytes()[:300], "is cut short"),
-        (crt.read_bytes() + crt.read_bytes()[:300], "is cut short"),
-        (crt.read_bytes().replace(b"M", b"*M"), "is damaged within its CERTIFICATE"),
-        (request, "is a request for a certificate"),
-        (openssl("req", "-outform", "der", given=request), "is a request for a certificate"),
+        (b"hello", "is not a PEM certificate"),
+        (crt.read_bytes()[:300], "is truncated"),
+        (crt.read_bytes() + crt.read_bytes()[:300], "is truncated"),
+        (crt.read_bytes().replace(b"M", b"*M"), "has a corrupt CERTIFICATE"),
+        (request, "is a certificate signing request"),
+        (openssl("req", "-outform", "der", given=request), "is a certificate signing request"),
         (bundle, "is a PKCS#12 bundle"),
         (signed, "is a PKCS#7 bundle"),
         (openssl("pkcs7", "-outform", "der", given=signed), "is a PKCS#7 bundle"),
-        (key.read_bytes() + request, "is a request for a certificate"),
-        (key.read_bytes(), "is no certificate in PEM form, but a key"),
-        (key.read_bytes().replace(b"PRIVATE", b"EC PRIVATE"), "in PEM form, but a key"),
+        (key.read_bytes() + request, "is a certificate signing request"),
+        (key.read_bytes(), "is not a PEM certificate, but a private key"),
+        (key.read_bytes().replace(b"PRIVATE", b"EC PRIVATE"), "PEM certificate, but a private key"),
     ):
         (tmp_path / "some").write_bytes(data)
         with pytest.raises(CertificateError, match=reason):
             load(tmp_path / "some", key)
     for data, reason in (
-        (openssl(*locked), "some has a password"),
-        (openssl(*locked) + (pki / "root.key").read_bytes(), "some has a password"),
-        (openssl(*locked, "-outform", "der"), "has a password"),
-        (openssl("ec", "-aes128", "-passout", "pass:secret", "-in", key), "has a password"),
-        (crt.read_bytes(), "is no private key"),
-        (key.read_bytes().replace(b"PRIVATE", b"PUBLIC"), "is no private key"),
+        (openssl(*locked), "some is protected by a passphrase"),
+        (openssl(*locked) + (pki / "root.key").read_bytes(), "some is protected by a passphrase"),
+        (openssl(*locked, "-outform", "der"), "is protected by a passphrase"),
+        (
+            openssl("ec", "-aes128", "-passout", "pass:secret", "-in", key),
+            "is protected by a passphrase",
+        ),
+        (crt.read_bytes(), "is not a PEM private key"),
+        (key.read_bytes().replace(b"PRIVATE", b"PUBLIC"), "is not a PEM private key"),
         (key.read_bytes().replace(b"M", b"N", 1), "leaf.crt or its key cannot be used: "),
     ):
         (tmp_path / "some").write_bytes(data)
@@ -203,7 +206,7 @@ def test_wrong_file_contents_are_explained(pki: Path, tmp_path: Path) -> None:
             load(crt, tmp_path / "some")
     by_headers = key.read_bytes().replace(b"\n", b"\nA: b\n", 1)
     (tmp_path / "both").write_bytes(crt.read_bytes() + by_headers + (pki / "root.crt").read_bytes())
-    with pytest.raises(CertificateError, match="both has a password"):
+    with pytest.raises(CertificateError, match="both is protected by a passphrase"):
         load(tmp_path / "both", None)
 
 
@@ -220,17 +223,19 @@ def test_ca_files_are_accepted_in_any_encoding(pki: Path, tmp_path: Path) -> Non
     assert made.server is not None
     for context in (made.server, made.client):
         assert {*context.get_ca_certs(True)} == {*map(der, trusted)}
-    with pytest.raises(CertificateError, match='ciphers "GOOD" has none that OpenSSL knows'):
+    with pytest.raises(
+        CertificateError, match='ciphers "GOOD" matches no cipher that OpenSSL supports'
+    ):
         Certificates(settings.model_copy(update={"ciphers": "GOOD"}))
     lines = (pki / "root.crt").read_text().splitlines()
     for kept, other in product(
         (lines[:2] + lines[3:], lines[:1] + lines[-1:]), ("server", "client")
     ):
         (tmp_path / "ca").write_text("\n".join(kept))
-        with pytest.raises(CertificateError, match="ca is damaged within its CERTIFICATE"):
+        with pytest.raises(CertificateError, match="ca has a corrupt CERTIFICATE"):
             Certificates(settings.model_copy(update={f"{other}_ca": None}))
     (tmp_path / "ca").write_bytes(b"nobody")
-    with pytest.raises(CertificateError, match="is no certificate in PEM form"):
+    with pytest.raises(CertificateError, match="is not a PEM certificate"):
         Certificates(settings)
 
 
@@ -240,7 +245,7 @@ def test_certificate_validity_period_is_reported(pki: Path, tmp_path: Path) -> N
     again = openssl("x509", "-in", pki / "leaf.crt", "-signkey", pki / "leaf.key", "-days", "0")
     (tmp_path / "old.crt").write_bytes(again)
     old = load(tmp_path / "old.crt", pki / "leaf.key")
-    assert [" ended on " in each for each in old.remarks(time.time())] == [True]
+    assert [" expired on " in each for each in old.remarks(time.time())] == [True]
     found = load(pki / "leaf.crt", pki / "leaf.key")
     more = [{"certificate": tmp_path / "old.crt", "key": pki / "leaf.key"}]
     both = {**more[0], "certificate": pki / "leaf.crt", "more": more}
@@ -249,11 +254,11 @@ def test_certificate_validity_period_is_reported(pki: Path, tmp_path: Path) -> N
     begins = 1_800_040_000  # 15 January 2027, in Tokyo the 16th
     found.facts[0] = replace(found.facts[0], begins_at=begins, ends_at=begins + 30 * DAY_S)
     for after, said in (
-        (-1, ["holds from 2027-01-15 on: phones refuse it until then"]),
+        (-1, ["is not valid before 2027-01-15: clients reject it until then"]),
         (0, []),
         (16 * DAY_S, []),
-        (16 * DAY_S + 1, ["ends on 2027-02-14"]),
-        (30 * DAY_S, ["ended on 2027-02-14: phones refuse it"]),
+        (16 * DAY_S + 1, ["expires on 2027-02-14"]),
+        (30 * DAY_S, ["expired on 2027-02-14: clients reject it"]),
     ):
         assert [*found.remarks(begins + after)] == [f"{pki}/leaf.crt {each}" for each in said]
 
@@ -293,9 +298,9 @@ def test_origins_are_normalized_as_browsers_send_them(written, sent):
     [
         ("https://*.example.com", "has a wildcard"),
         ("*", "has a wildcard"),
-        ("https://", "names no page"),
-        ("", "names no page"),
-        ("https://phone.example.com:port", "names no page"),
+        ("https://", "is not a web origin"),
+        ("", "is not a web origin"),
+        ("https://phone.example.com:port", "is not a web origin"),
     ],
 )
 def test_origin_that_can_never_match_is_reported_by_check(origin, said):

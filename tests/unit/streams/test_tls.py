@@ -337,9 +337,9 @@ def test_certificate_errors_have_clear_messages(tmp_path: Path) -> None:
     path, key = certificate(tmp_path, "sip.test")
     other = certificate(tmp_path, "other.test")[1]
     for pair, reason in (
-        ((path, other), "does not fit its key"),
-        ((path, None), "has no private key beside it"),
-        ((key, key), "is no certificate in PEM form"),
+        ((path, other), "does not match its private key"),
+        ((path, None), "contains no private key"),
+        ((key, key), "is not a PEM certificate"),
     ):
         with pytest.raises(CertificateError, match=reason):
             Certificates(TlsSettings(certificate=pair[0], key=pair[1]))

@@ -311,7 +311,11 @@ def test_notify_timeout_or_481_ends_subscription(office, status, goes_on):
     office.turn(1)
     assert (len(watcher.received) > before) == goes_on
     assert office.subscribe("103", "102").status == (200 if goes_on else 481)
-    told = [said for _, event, said in office.world.log.events if event == "watcher is silent"]
+    told = [
+        said
+        for _, event, said in office.world.log.events
+        if event == "NOTIFY to subscriber timed out"
+    ]
     silent = {"watched": b"102@example.com", "contact": watcher.contact.encode()}
     assert told.count(silent) == (status == 0)
 
@@ -414,8 +418,12 @@ def test_watchers_per_user_are_limited(tmp_path):
     assert (refused.status, refused.named(b"Retry-After")) == (503, [b"60"])
     assert office.world.count("sipherd:subscriptions_refused") == 1
     level, event, said = office.world.log.events[-1]
-    assert (level, event, said["watched"]) == ("warning", "busy lamp refused", b"102@example.com")
-    assert str(said["reason"]) == "1000 watch this user already"
+    assert (level, event, said["watched"]) == (
+        "warning",
+        "subscription rejected",
+        b"102@example.com",
+    )
+    assert str(said["reason"]) == "the user has reached the limit of 1000 watchers"
 
 
 @pytest.fixture

@@ -167,7 +167,7 @@ class Property:
 
     def make_room(self, endpoints: Any, places: list[int]) -> None:
         if self.no_room:
-            raise SocketError("udp 192.0.2.1:5060 cannot be listened on.")
+            raise SocketError("udp 192.0.2.1:5060 cannot be bound.")
 
     def give_back(self, used: Any) -> None:
         self.used = used

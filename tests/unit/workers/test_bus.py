@@ -404,7 +404,7 @@ def test_poller_blocks_until_timeout() -> None:
 
 def test_address_in_use_raises_readable_error(plain: Nodes) -> None:
     plain.open(1)
-    with pytest.raises(SipherdError, match="cannot be used: Address already in use"):
+    with pytest.raises(SipherdError, match="and the next port: Address already in use"):
         Bus(7, plain.urls[1], None)
 
 
@@ -445,7 +445,7 @@ def test_plain_mechanism_is_rejected_in_insecure_mode() -> None:
 
 def test_a_key_is_never_overwritten(tmp_path) -> None:
     public = generate(tmp_path / "key")
-    with pytest.raises(SipherdError, match="key cannot be made: File exists"):
+    with pytest.raises(SipherdError, match="key cannot be created: File exists"):
         generate(tmp_path / "key")
     assert public_key((tmp_path / "key").read_text()[:-1]) == public
 

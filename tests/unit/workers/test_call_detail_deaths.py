@@ -155,7 +155,7 @@ def test_a_full_disk_keeps_the_dialogs(place):
     lifetimes.sweep()
     lifetimes.sweep()  # no immediate retry
     assert place.table.count == 3
-    assert place.errors == ["call detail records wait"]
+    assert place.errors == ["cannot write CDRs, will retry"]
     assert place.slots.total(counters.CDR_FAILURES) == 1
 
 

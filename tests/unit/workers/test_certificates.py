@@ -86,7 +86,7 @@ def test_renewed_certificate_is_used_once_files_are_complete(child, tmp_path, li
     assert renewed(lambda: os.utime(key, (1, 1))), "which may be written last"
     for write in (lambda: path.write_text("half of it"), lambda: None):
         assert not renewed(write)
-    assert sum("certificate not renewed" in line for line in lines) == 1
+    assert sum("cannot reload certificate" in line for line in lines) == 1
     assert not renewed(path.unlink)
     assert "No such file" in lines[-1]
     tmp_path.chmod(0)
@@ -95,7 +95,7 @@ def test_renewed_certificate_is_used_once_files_are_complete(child, tmp_path, li
     tmp_path.chmod(0o700)
     assert "Permission denied" in lines[-1]
     assert renewed(lambda: certificate(tmp_path, "sip.example.com", stem="shown", days=9))
-    assert "certificate renewed days_left=8" in lines[-1]
+    assert "certificate reloaded days_left=8" in lines[-1]
     assert counted.get(CERTIFICATE_DAYS_LEFT) == 8
     assert renewed(lambda: key.chmod(0o640)), "it may have been closed to us until now"
     certificate(tmp_path, "sip.example.com", stem="shown", days=5)

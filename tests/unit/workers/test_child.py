@@ -79,13 +79,13 @@ def decisions(exit: Exit, where: Slot, times: list[float]) -> list[float | str]:
             SEGV,
             slot(ever_up=False, up=False),
             0.1,
-            [0, *WAITS[:4], "udp worker ended 6 times before it was up: killed by SIGSEGV"],
+            [0, *WAITS[:4], "udp worker exited 6 times during startup: killed by SIGSEGV"],
         ),
         (
             Exit(7, None, signal.SIGABRT),
             slot(ever_up=False, up=False, hung=True),
             0.1,
-            ["udp worker did not come up within 30 s"],
+            ["udp worker did not start within 30 s"],
         ),
     ],
 )
@@ -238,7 +238,7 @@ def test_child_may_prepare_slowly_and_applies_revision_on_commit(child: Child, l
         found.append((board.answer_of(child.slot), child.script, board.active(child.slot)))
     if fails:
         assert (found, len(asked)) == ([(False, b"", 1)] * 5, 1)
-        assert "cannot take over the configuration error=ValueError('no')" in lines[-1]
+        assert "cannot apply configuration error=ValueError('no')" in lines[-1]
     else:
         assert found == [(None, b"", 1), *[(True, b"", 1)] * 2, *[(True, b"new", 2)] * 2]
         assert (asked, asked[0].tables, taken) == ([asked[0]] * 2, child.tables, [b"new"])
@@ -304,7 +304,7 @@ def test_child_logs_failure_to_acquire_resources(log, lines):
     held = SimpleNamespace(enter_child=enter_child)
     ours = SimpleNamespace(resources=held, slots=[], generations=SimpleNamespace(all=[]), log=log)
     assert Supervisor._be_child(ours, slot()) == ExitCode.CRASHED
-    assert 'could not begin what="udp worker" reason="no memory"' in lines[-1]
+    assert 'failed to start what="udp worker" reason="out of memory"' in lines[-1]
 
 
 def test_heartbeat_records_current_time(child: Child) -> None:

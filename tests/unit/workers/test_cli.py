@@ -193,7 +193,7 @@ def test_ctl_help_works_without_server(tmp_path, capsys, monkeypatch):
 
     assert said("help")["ps"] == "List the processes of this node."
     assert said("help", "dialog:end_dlg") == said("help", "mi_cmd=dlg_end_dlg")
-    assert "Faults" in said("help", "statistics")["sipherd:internal_errors"]
+    assert "Unexpected exceptions" in said("help", "statistics")["sipherd:internal_errors"]
     assert called(capsys, monkeypatch, "ctl", "help", "ps", "nope")[0] == ExitStatus.FAILED
 
 
@@ -251,9 +251,9 @@ def test_json_output_escapes_only_what_encoding_requires(
     [
         (ConfigError(["One.", "Two."]), "One. Two."),
         (SipherdError("no room"), "no room"),
-        (BrokenPipeError(), "nobody reads its output"),
+        (BrokenPipeError(), "its output pipe was closed"),
         (OSError(24, "Too many"), "[Errno 24] Too many"),
-        (MemoryError(), "the system gives no memory"),
+        (MemoryError(), "out of memory"),
         (KeyboardInterrupt(), "it was interrupted"),
         (KeyError(3), "KeyError(3)"),
     ],
@@ -278,17 +278,17 @@ def test_failed_upgrade_falls_back_to_old_program(error, reason, monkeypatch):
 @pytest.mark.parametrize(
     ("words", "about"),
     [
-        ((), "Make a pair of keys for [cluster]."),
-        (("db",), "Make missing tables in each database of [storage] urls."),
+        ((), "Generate a key pair for [cluster]."),
+        (("db",), "Create missing tables in each database of [storage] urls."),
         (("ctl",), "usage: sipherd ctl [--help] [-c FILE] METHOD [VALUE ...]\n"),
-        (("keygen",), "Make a pair of keys for [cluster]."),
+        (("keygen",), "Generate a key pair for [cluster]."),
     ],
 )
 def test_help_keeps_bracketed_section_names(words, about, capsys, monkeypatch):
     monkeypatch.setenv("COLUMNS", "80")
     out = called(capsys, monkeypatch, *words, "--help")[1]
     assert about in out
-    assert ("If FILE" in out) == ("keygen" in words), "a list has the first sentence of each"
+    assert ("If the file" in out) == ("keygen" in words), "a list has the first sentence of each"
     assert ("key=value" in out) == ("ctl" in words), "also where a paragraph ends with it"
 
 
@@ -307,7 +307,7 @@ def test_health_watch_prints_a_line_per_change(tmp_path, capsys, monkeypatch):
 
     (file := tmp_path / "s.toml").touch()
     monkeypatch.setattr("time.sleep", sleep)
-    said = f"1 not serving: no server runs in {tmp_path}/var\n"
+    said = f"1 not serving: no server is running in {tmp_path}/var\n"
     assert called(capsys, monkeypatch, "health", "--watch", "-c", str(file)) == (130, said, "")
 
 
@@ -369,7 +369,7 @@ def test_password_prompt_repeats_until_entries_match(monkeypatch, capsys):
     monkeypatch.setattr("getpass.getpass", lambda *_: next(typed))
     assert command_line._asked_password() == "night"
     assert [*typed] == []
-    assert capsys.readouterr().err == 2 * "That was empty, or not the same twice.\n"
+    assert capsys.readouterr().err == 2 * "The passwords were empty or did not match.\n"
 
 
 @pytest.mark.parametrize("errors", ["strict", "surrogateescape"])  # the latter in the C locale
@@ -380,7 +380,7 @@ def test_piped_password_is_first_line_unstripped_in_utf_8(errors, monkeypatch):
         return command_line._asked_password()
 
     assert asked(b" a b \r\nmore\n") == " a b "
-    with pytest.raises(SipherdError, match="not UTF-8"):
+    with pytest.raises(SipherdError, match="not valid UTF-8"):
         asked(b"Zo\xeb\n")
 
 
@@ -405,15 +405,15 @@ def test_aborted_password_prompt_prints_no_traceback(
     [
         (OSError(24, "Too many open files", "/etc/x"), "sipherd: /etc/x: Too many open files.\n"),
         (OSError(12, "Cannot allocate memory"), "sipherd: the system: Cannot allocate memory.\n"),
-        (MemoryError(), "sipherd: the system gives no memory.\n"),
+        (MemoryError(), "sipherd: out of memory.\n"),
         (
             SystemError("error return without exception set"),
-            "sipherd: the interpreter failed, as it does for want of memory: "
+            "sipherd: the Python interpreter failed, probably out of memory: "
             "error return without exception set.\n",
         ),
         (
             type("PanicException", (BaseException,), {})("failed to create type object"),
-            "sipherd: the interpreter failed, as it does for want of memory: "
+            "sipherd: the Python interpreter failed, probably out of memory: "
             "failed to create type object.\n",
         ),
     ],
@@ -448,7 +448,9 @@ def test_ctl_finds_control_socket_despite_invalid_config(
     monkeypatch.setattr("workers.control.client.AGAIN_S", -1)  # do not wait for the server
     status, _, err = called(capsys, monkeypatch, "ctl", "-c", str(file), "ps")
     assert status == ExitStatus.NOT_RUNNING
-    assert err.startswith(f"sipherd: no server answers at {tmp_path}/{folder}/control.sock: ")
+    assert err.startswith(
+        f"sipherd: cannot connect to the server at {tmp_path}/{folder}/control.sock: "
+    )
 
 
 def test_table_check_reports_users_contacts_and_errors(tmp_path, capsys, monkeypatch):
@@ -463,13 +465,13 @@ def test_table_check_reports_users_contacts_and_errors(tmp_path, capsys, monkeyp
     for name, figures in said.items():
         path = str(tmp_path / f"{name}.table")
         status, out, _ = called(capsys, monkeypatch, "table", "check", path)
-        assert (status, out.startswith(f"{path}: no faults; {figures}")) == (0, True)
+        assert (status, out.startswith(f"{path}: no errors; {figures}")) == (0, True)
         assert "in use" not in out
     file = tmp_path / "location.table"
     file.write_bytes(file.read_bytes().replace(b"payload", b"payloda"))
     status, out, _ = called(capsys, monkeypatch, "table", "check", str(file))
     *faults, verdict = out.splitlines()
-    assert (status, f": {len(faults)} faults; " in verdict, len(faults) > 3) == (1, True, True)
+    assert (status, f": {len(faults)} errors; " in verdict, len(faults) > 3) == (1, True, True)
 
 
 def test_keygen_writes_secret_key_with_mode_600(tmp_path, capsys, monkeypatch):
@@ -494,5 +496,5 @@ def test_check_warns_about_expiring_certificate(tmp_path, capsys, monkeypatch):
     file.write_text(f'[tls]\ncertificate = "{path}"\nkey = "{key}"\n')
     status, out, _ = called(capsys, monkeypatch, "check", "-c", str(file))
     first, second = out.splitlines()
-    assert (status, first) == (0, f"{file}: no mistakes.")
-    assert second.startswith(f"{file}: {path} ends on ")
+    assert (status, first) == (0, f"{file}: no errors.")
+    assert second.startswith(f"{file}: {path} expires on ")

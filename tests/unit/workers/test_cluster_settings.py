@@ -173,7 +173,7 @@ def test_inconsistent_keys_are_reported(tmp_path):
     assert [each.partition(" (")[0] for each in mistakes(tmp_path, text)] == [
         f'6: [cluster] key_file "{tmp_path / "key"}" cannot be read: No such file or directory',
         "7: [cluster] peer_keys gives two nodes the same key",
-        "7: [cluster] peer_keys has a key of node 3, 4, which is no peer",
+        "7: [cluster] peer_keys has a key for node 3, 4, which is not a peer",
         "7: [cluster] peer_keys lacks the public key of node 2, 5",
     ]
 
@@ -181,10 +181,10 @@ def test_inconsistent_keys_are_reported(tmp_path):
 @pytest.mark.parametrize(
     ("mode", "text", "words"),
     [
-        (0o644, KEY, "can be read by others: chmod 600"),
-        *((mode, KEY, "can be read by others") for mode in (0o620, 0o602, 0o601)),
-        (0o600, KEY[1:], "holds no secret key"),
-        (0o600, "\xff", "holds no secret key"),
+        (0o644, KEY, "is readable by other users: chmod 600"),
+        *((mode, KEY, "is readable by other users") for mode in (0o620, 0o602, 0o601)),
+        (0o600, KEY[1:], "contains no secret key"),
+        (0o600, "\xff", "contains no secret key"),
     ],
 )
 def test_invalid_key_file_is_rejected(tmp_path, mode, text, words):

@@ -245,9 +245,9 @@ def test_rejected_connections_are_logged_once_a_minute(clusterer, lines):
     told = []
     for now in (0, 2_000, WARN_AGAIN_MS - 1, WARN_AGAIN_MS):
         report.tick(500_000 + now, WALL)
-        told.append(sum("connection refused" in line for line in lines))
+        told.append(sum("cluster connection rejected" in line for line in lines))
     assert told == [2, 2, 2, 4]
-    assert sum("connection refused source=192.0.2.8" in line for line in lines) == 2
+    assert sum("cluster connection rejected source=192.0.2.8" in line for line in lines) == 2
     assert sum("this node is refused by=3" in line for line in lines) == 2
 
 
@@ -258,7 +258,7 @@ def test_oversized_status_is_logged_and_previous_status_kept(clusterer, child, l
         assert (page["at"], page["epoch"], page["answers"]) == (WALL + 5, WALL, {"1": ""})
     assert page["clusters"][0]["tags"] == [{"Tag": "vip", "Cluster": 1, "State": "backup"}]
     assert [each["node_id"] for each in page["clusters"][1]["topology"]["Nodes"]] == [7, 2, 3]
-    assert 'status too long reason="a page holds at most' in lines[-1]
+    assert 'cluster status too large reason="a page holds at most' in lines[-1]
 
 
 @pytest.mark.parametrize("wanted", [False, True])
@@ -289,7 +289,8 @@ def test_peer_datagrams_and_rows_are_accepted_only_if_configured(wanted, child):
         ("activate", {"tag": "other"}, "Sharing tag not found"),
         ("activate", {"tag": "vip/2"}, "Sharing tag not found"),
         ("synchronize", {"table": 1}, "No other node can be reached"),
-        ("synchronize", {"table": DIALOGS}, "No cluster of this node has it in its contents"),
+        ("synchronize", {"table": DIALOGS},
+         "No cluster of this node replicates this data: see [cluster] contents"),
     ],
 )  # fmt: skip
 def test_invalid_command_changes_nothing(name, arguments, refusal, clusterer):
@@ -427,7 +428,7 @@ def test_state_file_write_failure_is_logged_once(child, lines):
     told = []
     for memory.file in (bad, bad, good, bad):
         memory.write()
-        told.append((memory.failure != "", sum("not written" in line for line in lines)))
+        told.append((memory.failure != "", sum("cannot write" in line for line in lines)))
     assert told == [(True, 1), (True, 1), (False, 1), (True, 2)]
     assert re.search(r'file=".*below a file" reason=.*Not a directory', lines[-1])
 
@@ -444,7 +445,7 @@ def test_synced_state_survives_restart(clusterer, child):
 
 def test_each_cluster_event_has_its_log_level(clusterer, lines):
     levels = {
-        "error": ["node refused"],
+        "error": ["node rejected"],
         "warning": ["node down", "clock leads", "changes lost", "bad frame"],
         "notice": ["node up", "node removed", "synced", "sharing tag changed"],
         "info": ["next hop"],
@@ -715,7 +716,7 @@ def test_peer_without_key_is_logged(child, lines):
     cluster = child.config.cluster.model_copy(update={"insecure": False})
     child.config = child.config.model_copy(update={"cluster": cluster})
     Clusterer(child)
-    found = [line for line in lines if "node without a key" in line]
+    found = [line for line in lines if "no public key for node" in line]
     assert len(found) == 2
     assert all(f"node={node}" in line for node, line in zip((2, 3), found, strict=True))
     topology = Clusterer(child).topology
@@ -748,7 +749,7 @@ def test_status_of_slow_clusterer_is_used_but_not_of_hung_one(clusterer, child):
         assert reported == {"Name": str(each["cluster_id"]), **status}
     report.tick(0, now - 11_000)
     for name in ("cluster_status", "clusterer_list", "clusterer_reload"):
-        with pytest.raises(CommandError, match="does not answer"):
+        with pytest.raises(CommandError, match="is not responding"):
             commands.call(name, {})
 
 

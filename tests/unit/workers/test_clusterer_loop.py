@@ -268,7 +268,7 @@ COURSE = """
 21000 node 2: BYE
 21200 synced, {'5': ''}, bad frames 2, acts for ['vip'], node 2: [2, 0]
 21500 nobody can hear of a telephone, after 293 turns
-22000 the server stops, after 298 turns
+22000 the server is stopping, after 298 turns
 24000 node 7: BYE
 set_peers 1, sign of life 496, admit 496, mend 43, close 1
 """
@@ -318,7 +318,7 @@ def test_clusterer_follows_expected_timeline(world, child, lines):
             (12_000, "nothing happens", int),
             (21_000, "node 2 leaves", world.leave),
             (21_500, "nobody can hear of a telephone", lambda: here(32)),
-            (22_000, "the server stops", lambda: os.eventfd_write(child.stop_fd, 1)),
+            (22_000, "the server is stopping", lambda: os.eventfd_write(child.stop_fd, 1)),
             (99_000, "", int),
         )
     )

@@ -161,7 +161,10 @@ def test_trace_parameters_are_limited_to_256_characters(commands):
 def test_commands_fail_until_process_has_published_status(commands, child):
     assert refusal(commands, "db_status", []) == (500, "No database is in use")
     page = child.tables.cluster_status = Page.create(None, 1 << 16)
-    assert refusal(commands, "clusterer_list", []) == (500, "The clusterer does not answer")
+    assert refusal(commands, "clusterer_list", []) == (
+        500,
+        "The clusterer process is not responding",
+    )
     page.write(orjson.dumps({"at": wall_ms() + 10**9, "clusters": [{"tags": [1]}, {"tags": [2]}]}))
     assert commands.call("clusterer_list_shtags", []) == [1, 2]
 
@@ -337,7 +340,7 @@ def test_command_wakes_change_ring_readers(child):
 def test_oversized_batch_response_is_an_error(child, monkeypatch):
     monkeypatch.setattr(control, "ANSWER_BYTES", 1_000)
     answer = orjson.loads(answered(ControlEndpoint(child), orjson.dumps([3] * 20)))
-    assert answer["error"]["message"] == "Answer too long: ask one by one"
+    assert answer["error"]["message"] == "Response too long: send the requests separately"
 
 
 def test_exception_in_command_returns_json_rpc_error(child, lines):
@@ -407,7 +410,7 @@ def test_killed_fork_returns_internal_error(child):
     answer = orjson.loads(answered(endpoint, b"[%b]" % asking("die", 1)))
     assert (answer["id"], answer["error"]["message"]) == (
         None,
-        "Internal error: its process has died",
+        "Internal error: the process that ran the command crashed",
     )
 
 
@@ -435,8 +438,8 @@ def test_fork_runs_niced_and_leaks_nothing(child, lines, monkeypatch):
     assert is_here == [True, False, False], "what is long to read is read apart"
     monkeypatch.setattr("workers.control.forks.LONGEST_S", 0.0)
     error = orjson.loads(answered(endpoint, asking("hang", 1) + b" " * 80 + b"\t"))["error"]
-    assert error["message"] == "Internal error: it has taken too long"
-    assert re.search("command failed asked=.*hang.* error=.*too long", lines[-1])
+    assert error["message"] == "Internal error: timed out"
+    assert re.search("command failed asked=.*hang.* error=.*timed out", lines[-1])
     assert " " * 80 not in lines[-1]
     monkeypatch.setattr(endpoint, "_answer", lambda _: signal.pause())
     assert orjson.loads(answered(endpoint, b"{" * 5_000))["id"] is None

@@ -185,25 +185,25 @@ enabled = true
 """,
     )
     assert found == [
-        "1: nodee stands in no section: write its section above it, such as [node]",
+        "1: nodee is outside any section: add its section header above it, such as [node]",
         "3: [node] id must be at least 1, not 0",
         '4: [node] domains "exa mplé" is not a domain name',
         "5: [node] secret must have at least 16 characters",
-        "6: unknown setting [node] bogus: there are id, domains, site, secret, runtime_dir",
-        '8: [listen] udp 3 must be text such as "192.0.2.1:5060"',
-        '10: [listen] udp "localhost:5060" is no address: '
-        'write "192.0.2.1:5060" or "[2001:db8::1]:5060", not a name',
-        '11: [listen] udp "0.0.0.0" stands for any address, '
-        "but Via needs one to name: list the addresses",
+        "6: unknown setting [node] bogus: valid names are id, domains, site, secret, runtime_dir",
+        '8: [listen] udp 3 must be a string such as "192.0.2.1:5060"',
+        '10: [listen] udp "localhost:5060" is not an IP address: '
+        'write "192.0.2.1:5060" or "[2001:db8::1]:5060", not a host name',
+        '11: [listen] udp "0.0.0.0" is a wildcard address, '
+        "but Via needs a specific one: list each address",
         '12: [listen] udp "[::1]:99999" has a port outside 1 to 65535',
-        '16: [workers] udp must be a whole number, not "two"',
+        '16: [workers] udp must be an integer, not "two"',
         "17: [workers] pure must be true or false, not 1",
         "18: [workers] hang_seconds must be a finite number, not NaN",
-        "20: [location] capacity must be a whole number, not true",
+        "20: [location] capacity must be an integer, not true",
         '23: [registrar] expires_jitter must be a number, not "x"',
         '25: [routing] script "missing.py" cannot be read: No such file or directory',
         "27: [log] level must be 'debug', 'info', 'notice', 'warning' or 'error', not \"loud\"",
-        "28: unknown section [dialogue]: perhaps [dialog]",
+        "28: unknown section [dialogue]: perhaps you mean [dialog]",
     ]
 
 
@@ -223,16 +223,16 @@ def test_all_missing_packages_are_named():
     ("text", "sentence"),
     [
         ("[workers]\nudp = 65", "2: [workers] udp must be at most 64, not 65"),
-        ("[node]\nid = '\"1\"'", '2: [node] id must be a whole number, not "\\"1\\""'),
-        ("[push]\napple_ke = 1", "2: unknown setting [push] apple_ke: perhaps apple_key"),
+        ("[node]\nid = '\"1\"'", '2: [node] id must be an integer, not "\\"1\\""'),
+        ("[push]\napple_ke = 1", "2: unknown setting [push] apple_ke: perhaps you mean apple_key"),
         ("node = 3", "1: [node] is a section: write [node] on a line of its own"),
         ("workers = 3", "1: [workers] is a section: write [workers] on a line of its own"),
         ('[node]\ndomains = [\n"a",\n"ä"]', '4: [node] domains "ä" is not a domain name'),
         ("\npath = 3", "2: unknown setting path"),
-        ("\n[node]\ndomains = [", "3: this is not TOML: Invalid value"),
+        ("\n[node]\ndomains = [", "3: invalid TOML: Invalid value"),
         (
             "[node]\nid = 1\nid = 2\n",
-            "3: this is not TOML: Cannot overwrite a value; the setting stands there twice",
+            "3: invalid TOML: Cannot overwrite a value; the setting appears twice",
         ),
         ("[node]\ndomains = 'a'", '2: [node] domains must be a list in [ ], not "a"'),
         (
@@ -241,16 +241,16 @@ def test_all_missing_packages_are_named():
         ),
         (
             "[ratelimit]\npipes = [{ name = 'a', limit = 1, limt = 1 }]",
-            "2: unknown setting [ratelimit] pipes.limt: perhaps limit",
+            "2: unknown setting [ratelimit] pipes.limt: perhaps you mean limit",
         ),
-        ("[node]\nid = 2026-01-05", '2: [node] id must be a whole number, not "2026-01-05"'),
-        (f"[node]\nid = '{'x' * 78}'", f'2: [node] id must be a whole number, not "{"x" * 78}"'),
-        (f"[node]\nid = '{'x' * 79}'", f'2: [node] id must be a whole number, not "{"x" * 76}...'),
-        ("[node]\ndomains = [\n", "2: this is not TOML: Invalid value"),
+        ("[node]\nid = 2026-01-05", '2: [node] id must be an integer, not "2026-01-05"'),
+        (f"[node]\nid = '{'x' * 78}'", f'2: [node] id must be an integer, not "{"x" * 78}"'),
+        (f"[node]\nid = '{'x' * 79}'", f'2: [node] id must be an integer, not "{"x" * 76}...'),
+        ("[node]\ndomains = [\n", "2: invalid TOML: Invalid value"),
         (
             "[node]\nid = \x85",
-            "2: this is not TOML: Invalid value; "
-            "the character (U+0085) may stand only in quotes and comments",
+            "2: invalid TOML: Invalid value; "
+            "the character (U+0085) is allowed only in quotes and comments",
         ),
         ("[cluster]\npeers = 5", "2: [cluster] peers must be a table in { }, not 5"),
         (
@@ -259,16 +259,16 @@ def test_all_missing_packages_are_named():
         ),
         (
             '[gateways.carrier]\nordr = "free"',
-            "2: unknown setting [gateways] carrier.ordr: perhaps order",
+            "2: unknown setting [gateways] carrier.ordr: perhaps you mean order",
         ),
         (
             '[gateways.carrier]\nuri = "sip:192.0.2.1"',
-            "2: unknown setting [gateways] carrier.uri: there are "
+            "2: unknown setting [gateways] carrier.uri: valid names are "
             "order, probe, silence, ringing_within, next_after_183, keep_uri, table, members",
         ),
         (
             '[gateways.c.members.north]\nuri = "sip:192.0.2.1"\nwait = 3',
-            "3: unknown setting [gateways] c.members.north.wait: perhaps weight",
+            "3: unknown setting [gateways] c.members.north.wait: perhaps you mean weight",
         ),
         ("[gateways.c.members.north]\ncalls = 3", "1: [gateways] c.members.north.uri is missing"),
         (
@@ -287,21 +287,22 @@ def test_all_missing_packages_are_named():
         ),
         (
             "[push]\napple_team = 'TEAM1234567'",
-            '2: [push] apple_team "TEAM1234567" is no team: Apple gives it 10 capitals and digits',
+            '2: [push] apple_team "TEAM1234567" is not an Apple team ID, '
+            "which has 10 upper-case letters and digits",
         ),
         (
             "[cluster]\nprovisioned = ['1st']",
-            '2: [cluster] provisioned "1st" is no name of a table: '
-            "up to 64 letters, digits and _, and no digit first",
+            '2: [cluster] provisioned "1st" is not a valid table name: '
+            "use up to 64 letters, digits and _, not starting with a digit",
         ),
         (
             '[resolver]\nnameservers = ["192.0.2.1", "dns.example"]',
-            '2: [resolver] nameservers "dns.example" is no address: write "192.0.2.1:53" or '
-            '"[2001:db8::1]:53", not a name',
+            '2: [resolver] nameservers "dns.example" is not an IP address: write "192.0.2.1:53" or '
+            '"[2001:db8::1]:53", not a host name',
         ),
         (
             '[node]\nruntime_dir = "a\\u0000b"',
-            '2: [node] runtime_dir "a\\u0000b" must be the name of a file or folder',
+            '2: [node] runtime_dir "a\\u0000b" must be a file or directory path',
         ),
         (
             f'[node]\nruntime_dir = "{"x" * 300}"',
@@ -309,41 +310,41 @@ def test_all_missing_packages_are_named():
         ),
         (
             "[auth]\nenabled = yes",
-            "2: this is not TOML: Invalid value; text needs quotes, and a switch is true or false",
+            "2: invalid TOML: Invalid value; strings need quotes, and booleans are true or false",
         ),
         (
             "[node]\n[node]",
-            "2: this is not TOML: Cannot declare ('node',) twice; make one section of the two",
+            "2: invalid TOML: Cannot declare ('node',) twice; merge the two sections",
         ),
         (
             "route {",
-            "1: this is not TOML: Expected '=' after a key in a key/value pair; "
-            "a line is a [section], a name = value or a # comment",
+            "1: invalid TOML: Expected '=' after a key in a key/value pair; "
+            "each line must be a [section], a name = value pair or a # comment",
         ),
-        ("[storage]\ndb_url = 1", "2: unknown setting [storage] db_url: perhaps urls"),
-        ('[node]\nid = "', "2: this is not TOML: Illegal character '\\n'"),
+        ("[storage]\ndb_url = 1", "2: unknown setting [storage] db_url: perhaps you mean urls"),
+        ('[node]\nid = "', "2: invalid TOML: Illegal character '\\n'"),
         (
             "[node]\nid\u00a0= 1",
-            "2: this is not TOML: Expected '=' after a key in a key/value pair; "
-            "no-break space (U+00A0) may stand only in quotes and comments",
+            "2: invalid TOML: Expected '=' after a key in a key/value pair; "
+            "no-break space (U+00A0) is allowed only in quotes and comments",
         ),
         (
             "[node]\ndomains = [\u201cexample.com\u201d]",
-            "2: this is not TOML: Invalid value; "
-            "left double quotation mark (U+201C) may stand only in quotes and comments",
+            "2: invalid TOML: Invalid value; "
+            "left double quotation mark (U+201C) is allowed only in quotes and comments",
         ),
         (
             '[listen]\nudp = ["192.0.2.1\u00a0"]',
-            '2: [listen] udp "192.0.2.1\\u00a0" is no address: '
-            'write "192.0.2.1:5060" or "[2001:db8::1]:5060", not a name',
+            '2: [listen] udp "192.0.2.1\\u00a0" is not an IP address: '
+            'write "192.0.2.1:5060" or "[2001:db8::1]:5060", not a host name',
         ),
         (
             '[workers]\nudp = "4"',
-            '2: [workers] udp must be a whole number, not "4": leave out the quotes',
+            '2: [workers] udp must be an integer, not "4": remove the quotes',
         ),
         (
             '[workers]\npure = "true"',
-            '2: [workers] pure must be true or false, not "true": leave out the quotes',
+            '2: [workers] pure must be true or false, not "true": remove the quotes',
         ),
         (
             '[workers]\nslow_seconds = "1,5"',
@@ -380,7 +381,7 @@ def test_a_secret_is_never_shown(tmp_path):
 
 def test_runtime_dir_of_invalid_file(tmp_path):
     (file := tmp_path / "s.toml").write_text("[node]\nid = 1\nruntime_dir = 5")
-    with pytest.raises(ConfigError, match=r"s.toml:3: \[node\] runtime_dir must be the name of"):
+    with pytest.raises(ConfigError, match=r"s.toml:3: \[node\] runtime_dir must be a directory"):
         runtime_dir(file)
     file.write_text("[node]\nruntime_dir = run")
     assert runtime_dir(file) == tmp_path / "var", "what cannot be read counts as left out"
@@ -406,7 +407,7 @@ def test_latin_1_file_gives_readable_error(tmp_path):
     file.write_bytes("[node]\n# Zürich\n".encode("latin-1"))
     with pytest.raises(ConfigError) as caught:
         load(file)
-    assert caught.value.mistakes == [f"{file}:2: this is not UTF-8 text: save it as UTF-8."]
+    assert caught.value.mistakes == [f"{file}:2: the file is not valid UTF-8: save it as UTF-8."]
 
 
 @pytest.mark.parametrize(
@@ -572,7 +573,7 @@ def test_adding_or_removing_address_requires_restart(section, name, values):
     both = [Config.model_validate({section: {name: each} if each else {}}) for each in values]
     for old, new in (both, both[::-1]):
         (said,) = moved(fixed(old), new)
-        assert said.startswith(f"[{section}] {name} cannot change while the server runs")
+        assert said.startswith(f"[{section}] {name} cannot be changed while the server is running")
 
 
 def test_sql_urls_exclude_key_value_store(tmp_path):

@@ -351,16 +351,16 @@ def test_failed_callback_closes_waiting_connections(door, child, lines):
 
     door.open(scenario)
     assert any("callback failed reason=" in line for line in lines)
-    assert any("request unreadable reason=" in line for line in lines)
+    assert any("invalid JSON-RPC request reason=" in line for line in lines)
 
 
 @pytest.mark.parametrize(
     ("answer", "said"),
     [
-        (b"", "the server ended the connection without a whole answer"),
-        (b'{"jsonrpc"', "the server ended the connection without a whole answer"),
+        (b"", "the server closed the connection before the response was complete"),
+        (b'{"jsonrpc"', "the server closed the connection before the response was complete"),
         (b'{"id": 1}\n', {"id": 1}),
-        (None, "no answer within 0 s"),
+        (None, "no response within 0 s"),
     ],
 )
 def test_client_waits_for_control_socket_and_complete_response(
@@ -403,7 +403,9 @@ def test_client_waits_for_slow_response_and_fails_on_reset(tmp_path, log, monkey
             await stream.send(b"1]\n")
 
     async def scenario() -> None:
-        with nullcontext() if reads else pytest.raises(SipherdError, match="without a whole"):
+        with (
+            nullcontext() if reads else pytest.raises(SipherdError, match="before the response was")
+        ):
             assert await asyncio.to_thread(ask, tmp_path, "ps", []) == [1]
 
     looks: list[Path] = []
@@ -435,7 +437,7 @@ def test_client_retries_when_server_has_stopped_reading(tmp_path, monkeypatch):
     pairs[2][1].sendall(b"[1]\n")
     doors = (here for here, _ in pairs)
     monkeypatch.setattr("workers.control.client._connect_now", lambda _: next(doors))
-    with pytest.raises(SipherdError, match="without a whole answer"):
+    with pytest.raises(SipherdError, match="before the response was complete"):
         ask(tmp_path, "ps", [], 0.0)
     assert ask(tmp_path, "ps", []) == [1]
     for here, there in pairs:
@@ -523,7 +525,7 @@ def test_connections_of_banned_source_are_closed(child, monkeypatch):
         monkeypatch.setattr(time, "monotonic", lambda: later)
         server.turns(1)
         process.keep_out()
-        assert server.loop.admission.banned == frozenset(), "its time is over"
+        assert server.loop.admission.banned == frozenset(), "time limit reached"
         for name, value in (("per_source", 3), ("origins", ("https://phone.test",))):
             child.config = with_one(child.config, "streams", name, value)
         process.prepare(child)()

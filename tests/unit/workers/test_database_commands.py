@@ -71,12 +71,12 @@ def test_ul_flush_succeeds_only_when_everything_is_written(child, process, monke
 
     assert commands.call("ul_flush", {}) == "OK"
     process.status["pending"] = 3
-    assert refusal() == "No database can be used: 3 records not written"
+    assert refusal() == "No database is available: 3 records not written"
     process.status |= {"pending": 0, "written": False}
-    assert refusal() == "No database can be used: 0 records not written"
+    assert refusal() == "No database is available: 0 records not written"
     process.answers = False
     monkeypatch.setattr(storage, "PATIENCE_S", 0.01)
-    assert refusal() == "The storage process does not answer"
+    assert refusal() == "The storage process is not responding"
 
 
 def test_db_status_fails_before_storage_has_published_status(child):
@@ -142,23 +142,51 @@ def used_by_opensips(folder: Path) -> str:
     [
         ("storage", {}, None),
         ("storage", {"mode": "single-instance-no-db"}, "3 contacts are not loaded with [storage]"),
-        ("storage", {"use_domain": False}, "3 contacts have a domain: [storage] use_domain = true"),
-        ("registrar", {"max_contacts": 2}, "a user has 3 contacts: [registrar] max_contacts = 3"),
-        ("registrar", {"short_expires": "refuse"}, "2 phones register for less than 50 s and get"),
+        (
+            "storage",
+            {"use_domain": False},
+            "3 contacts have a domain: set [storage] use_domain = true",
+        ),
+        (
+            "registrar",
+            {"max_contacts": 2},
+            "a user has 3 contacts: set [registrar] max_contacts = 3",
+        ),
+        (
+            "registrar",
+            {"short_expires": "refuse"},
+            "2 phones register for less than 50 s and would get",
+        ),
         (
             "dialog",
             {"db_mode": "none", "profiles": ()},
-            "1 calls are up, and end unseen: [dialog] enabled = true",
+            "1 established calls would not be tracked: set [dialog] enabled = true",
         ),
         (
             "dialog",
             {"hash_size": 1_024},
-            "OpenSIPS has another table of dialogs: [dialog] hash_size = 4096",
+            "OpenSIPS uses a different dialog hash size: set [dialog] hash_size = 4096",
         ),
-        ("dialog", {"profiles": ()}, "calls are in the profile caller: [dialog] profiles = [...,"),
-        ("dialog", {"profiles_no_value": ()}, "calls are in the profile all: [dialog] profiles_n"),
-        ("listen", {"udp": ("192.0.2.2:5060",)}, "calls came in at udp:192.0.2.1:5060: [listen]"),
-        ("auth", {"calculate_ha1": False}, "1 users have a plain password alone: [auth] calculat"),
+        (
+            "dialog",
+            {"profiles": ()},
+            "calls are in the profile caller: set [dialog] profiles = [...,",
+        ),
+        (
+            "dialog",
+            {"profiles_no_value": ()},
+            "calls are in the profile all: set [dialog] profiles_n",
+        ),
+        (
+            "listen",
+            {"udp": ("192.0.2.2:5060",)},
+            "calls came in at udp:192.0.2.1:5060: set [listen]",
+        ),
+        (
+            "auth",
+            {"calculate_ha1": False},
+            "1 users have only a plain-text password: set [auth] calculat",
+        ),
     ],
 )
 def test_each_setting_that_differs_from_opensips_is_reported(tmp_path, section, changed, sentence):
@@ -230,7 +258,7 @@ def test_contacts_without_domain_are_reported_if_use_domain(tmp_path):
         plain.execute("UPDATE location SET domain = NULL")
         plain.execute("DROP TABLE dialog")  # not every server tracks dialogs
     (told,) = habits(url, Config.model_validate(FITTING))
-    assert told.startswith("3 contacts have no domain: [storage] use_domain = false")
+    assert told.startswith("3 contacts have no domain: set [storage] use_domain = false")
     without = FITTING | {"storage": FITTING["storage"] | {"use_domain": False}}
     assert habits(url, Config.model_validate(without)) == []
 
@@ -243,12 +271,12 @@ def test_contacts_without_domain_are_reported_if_use_domain(tmp_path):
     [
         (Integer(), Integer(), ""),
         (Numeric(), Float(), ""),
-        (String(9), Integer(), "holds no numbers"),
-        (String(9), Float(), "holds no numbers"),
+        (String(9), Integer(), "is not numeric"),
+        (String(9), Float(), "is not numeric"),
         (String(64), String(64), ""),
-        (String(63), String(64), "has room for 63 characters, not for 64"),
+        (String(63), String(64), "holds 63 characters but needs 64"),
         (Text(), String(64), ""),
-        (String(255), Text(), f"has room for 255 characters, not for {LONG_TEXT}"),
+        (String(255), Text(), f"holds 255 characters but needs {LONG_TEXT}"),
     ],
 )
 def test_column_with_unsuitable_type_is_reported(kind, wanted, why):
@@ -261,7 +289,7 @@ def test_column_with_unsuitable_type_is_reported(kind, wanted, why):
 def test_malformed_row_listing_is_rejected(line):
     good = 'domain ["a b"] 0123456789abcdef'
     assert read_listing([good, ""]) == {("domain", '["a b"]'): "0123456789abcdef"}
-    with pytest.raises(SipherdError, match="is no line of `sipherd db rows`"):
+    with pytest.raises(SipherdError, match="is not output of `sipherd db rows`"):
         read_listing([good, line])
 
 
@@ -293,6 +321,6 @@ def test_outdated_table_version_is_reported_until_upgraded(tmp_path):
             plain.execute(f"DROP TABLE {table}")
             plain.execute("DELETE FROM version WHERE table_name = ?", (table,))
     assert check(url) == [f"table location has version 7, not {number}"]
-    done = [f"table location entered as version {number}", f"index {index} of location made"]
-    assert upgrade(url) == [*(f"table {table} made" for table in SPARE), *done]
+    done = [f"table location set to version {number}", f"index {index} of location created"]
+    assert upgrade(url) == [*(f"table {table} created" for table in SPARE), *done]
     assert check(url) == upgrade(url) == []

@@ -84,10 +84,10 @@ def test_a_node_joins_and_leaves_by_its_row_alone(table):
     table.topology.clusters = [1, 5]
     assert table.hold(row(0), row(3), [*row(4), b"more"]) == [3]
     assert table.said == [
-        ("node not usable", {"reason": "row 0: has cluster_id 1 and node_id 0"}),
-        ("node not usable", {"reason": "row 4: has other columns than the table clusterer"}),
-        ("this node is not in the table", {"cluster": 1, "node": 1}),
-        ("this node is not in the table", {"cluster": 5, "node": 1}),
+        ("invalid node row", {"reason": "row 0: has invalid cluster_id 1 or node_id 0"}),
+        ("invalid node row", {"reason": "row 4: does not have the columns of the clusterer table"}),
+        ("this node is not in the clusterer table", {"cluster": 1, "node": 1}),
+        ("this node is not in the clusterer table", {"cluster": 5, "node": 1}),
     ]
 
 
@@ -154,7 +154,9 @@ def test_database_is_not_queried_for_nodes_from_file(table):
 
 
 def test_empty_table_is_ignored_until_explicit_reload(table):
-    assert (table.hold(), table.said[0][0]) == ([], "this node is not in the table"), "or at first"
+    assert (table.hold(), table.said[0][0]) == ([], "this node is not in the clusterer table"), (
+        "or at first"
+    )
     assert table.hold(row(1), row(2)) == [1, 2]
     assert table.hold() == [1, 2]
     table.nodes.reload(7)
@@ -168,7 +170,7 @@ def test_unreachable_database_keeps_nodes(table):
     assert table.hold(status=Status.UNAVAILABLE) == [1, 2]
     ((order, failure),) = table.answers
     assert order == 7
-    assert "the nodes stay" in failure
+    assert "the node list is unchanged" in failure
     table.nodes.tick(table.now + PATIENCE_MS)
     assert table.questions.take(9) == [], "the order is over"
     table.hold(status=Status.UNAVAILABLE)

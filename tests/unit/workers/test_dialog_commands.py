@@ -312,9 +312,15 @@ def test_profile_end_dlgs_sends_heartbeat_after_each_call(desk, monkeypatch):
 def test_oversized_variable_or_headers_are_rejected_without_change(desk):
     long = "x" * 70_000
     variable = {"dlg_val_name": "a", "dlg_val_value": long, "DID": "call-anna"}
-    assert desk.refused("dlg_push_var", **variable) == (-32_602, "No room for the variable")
+    assert desk.refused("dlg_push_var", **variable) == (
+        -32_602,
+        "The variable does not fit into the dialog",
+    )
     headers = {"dialog_id": "call-anna", "extra_hdrs": f"X: {long}"}
-    assert desk.refused("dlg_end_dlg", **headers) == (-32_602, "No room for the headers")
+    assert desk.refused("dlg_end_dlg", **headers) == (
+        -32_602,
+        "The extra headers do not fit into the dialog",
+    )
     assert (desk.record(b"anna").flags & at.END_WANTED, desk.internal_messages()) == (0, [])
 
 

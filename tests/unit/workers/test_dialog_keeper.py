@@ -191,7 +191,10 @@ def test_call_stays_ended_in_table_while_cdr_cannot_be_written(child, tmp_path, 
         assert node.tick(seconds) == 2
         failures.append(child.tables.slots.total(counters.CDR_FAILURES))
     assert failures == [1, 1, 2]
-    assert f'records wait file={tmp_path} reason="Is a directory" calls=2' in lines[-1]
+    assert (
+        f'cannot write CDRs, will retry file={tmp_path} reason="Is a directory" calls=2'
+        in lines[-1]
+    )
     dialog.answered(response(200, b"late"), b"s:2", b"192.0.2.2:5060")
     assert not dialog.is_live
 
@@ -269,7 +272,7 @@ def test_day_sample_counts_all_calls_and_each_aor_once(node, lines):
         assert day._samples == [[begun, 2, 1, failed]]
     (node.child.config.node.runtime_dir / DAY).with_suffix(".new").mkdir()
     day.tick(NOW)
-    assert 'curves not written reason="Is a directory"' in lines[-1]
+    assert 'cannot write status page graphs reason="Is a directory"' in lines[-1]
 
 
 def test_day_samples_are_checked_every_10_s_and_written_on_change(child):
@@ -305,7 +308,7 @@ def test_orphaned_profile_members_are_removed(node, lines):
     for seconds, size in ((4, 1), (5, 0)):
         node.tick(seconds)
         assert node.tracker.store.profiles.size(b"all", None, NOW) == size
-    assert any("members of profiles removed" in line for line in lines)
+    assert any("stale profile members removed" in line for line in lines)
 
 
 def test_calls_of_failed_node_are_checked_shortly_after_failover(child):

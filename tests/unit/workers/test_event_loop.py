@@ -91,7 +91,7 @@ def test_send_failure_is_logged_with_reason(loop, world):
         assert (loop.counters.get(ids.SEND_ERRORS), loop.counters.get(ids.SENT_DATAGRAMS)) == (2, 0)
         del world.log.events[1:]
         loop.report([(b"SIP/2.0 200 OK\r\nVia: x", gone, 0, None)])
-        assert loop.reason_unsent(address_by(PEER, TLS), 0) == "no process takes it"
+        assert loop.reason_unsent(address_by(PEER, TLS), 0) == "no streams process is available"
     assert [(event[1], event[2]) for event in world.log.events] == [
         (
             "send failed",
@@ -108,7 +108,7 @@ def test_send_failure_is_logged_with_reason(loop, world):
                 "message": b"SIP/2.0 200 OK",
                 "address": b"192.0.2.1:5060",
                 "transport": b"tls",
-                "reason": "its connection is closed",
+                "reason": "the connection is closed",
             },
         ),
     ]

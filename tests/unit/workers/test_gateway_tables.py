@@ -151,7 +151,7 @@ def test_next_database_is_read_when_first_is_unavailable(child, database, tmp_pa
     tables._databases = [database, Database(database.url, child.log)]
     tables._load(described_in(child.config))
     assert child.tables.gateways.generation == 2, "nor does one that is out of use hide the next"
-    assert sum('gateways not read reason="no such table' in line for line in lines) == 1
+    assert sum('cannot load gateways reason="no such table' in line for line in lines) == 1
 
 
 def test_readers_see_latest_snapshot(child, database):
@@ -271,12 +271,12 @@ def test_load_uses_password_and_logs_lack_of_space(child, database, monkeypatch,
     monkeypatch.setattr(gateway_tables, "RouteBook", SimpleNamespace(write=no_room))
     GatewayTables(child, [own])._load(described_in(child.config))
     assert (urls, database._connection) == (["mysql://us:secret@127.0.0.1/rows"], None)
-    assert 'gateways not read reason="no room"' in lines[-1]
+    assert 'cannot load gateways reason="no room"' in lines[-1]
 
 
 def test_ambiguous_socket_is_rejected():
     listeners = {"udp": [Endpoint("192.0.2.1", port) for port in (5070, 5080)]}
-    with pytest.raises(ValueError, match="none of"):
+    with pytest.raises(ValueError, match="is not in"):
         socket_in("udp:192.0.2.1", listeners)
 
 
@@ -292,15 +292,15 @@ def test_faulty_rows_are_reported(child, database, tmp_path, monkeypatch, lines)
     )
     url = f"sqlite:///{tmp_path}/rows.db"
     *addresses, plan, second, socket, carrier = faulty_rows(url, child.config)
-    named = [each.partition(" is left out: ")[0] for each in (*addresses, second)]
+    named = [each.partition(" is ignored: ")[0] for each in (*addresses, second)]
     assert named == ["address 2", "address 3", "address 4", "dialplan 2"]
-    assert socket == "dr_gateways 1: socket 'udp:192.0.2.99' is none of [listen] udp"
-    assert plan.startswith("dialplan 1 is left out: '(' is no expression")
-    assert carrier == "dr_carriers 2: gwlist names gone, which there is not"
+    assert socket == "dr_gateways 1: socket 'udp:192.0.2.99' is not in [listen] udp"
+    assert plan.startswith("dialplan 1 is ignored: '(' is not a valid Python regular expression")
+    assert carrier == "dr_carriers 2: gwlist refers to unknown gone"
     own = GatewaySetSettings.model_validate({"members": {n: {"uri": "sip:h"} for n in "xy"}})
     monkeypatch.setattr(gateway_rows, "GATEWAYS", 5)  # x, y, two carriers, a
     found = faulty_rows(url, offered(child, {**child.config.gateways, "own": own}).config)
-    assert found[5] == "dr_gateways 2 is left out: there is room for 5 gateways and carriers"
+    assert found[5] == "dr_gateways 2 is ignored: the limit of 5 gateways and carriers is reached"
     monkeypatch.undo()
     rules = ", ".join(["('x', '1', 'a'), ('1', '49', 'a,gone')"] * 21)
     insert(database, f"INSERT INTO dr_rules (groupid, prefix, gwlist) VALUES {rules}")
@@ -309,9 +309,10 @@ def test_faulty_rows_are_reported(child, database, tmp_path, monkeypatch, lines)
     assert sum("gateway row used in part table=" in line for line in lines) == 20
     assert "gateway row used in part table=dr_gateways row=1 " in lines[-21]
     assert (
-        'gateway row used in part table=dr_carriers row=2 reason="gwlist names gone' in lines[-20]
+        'gateway row used in part table=dr_carriers row=2 reason="gwlist refers to unknown gone'
+        in lines[-20]
     )
-    assert "gateways read gateways=2 prefixes=4 ignored=21" in lines[-1]
+    assert "gateways loaded gateways=2 prefixes=4 ignored=21" in lines[-1]
     assert ("ERROR" in lines[-22].upper(), "WARNING" in lines[-2].upper()) == (True, True)
 
 
@@ -323,7 +324,7 @@ def test_all_sets_are_counted_and_rules_see_only_their_own_table(child, database
     )
     sets = {"sets": GatewaySetSettings(table="dispatcher"), **child.config.gateways}
     GatewayTables(child, [database])._load(described_in(offered(child, sets).config))
-    assert "gateways read gateways=4 prefixes=4 ignored=1" in lines[-1]
+    assert "gateways loaded gateways=4 prefixes=4 ignored=1" in lines[-1]
 
 
 def test_media_relay_table_is_read_without_gateways(child, database):
@@ -337,7 +338,7 @@ def test_media_relay_table_is_read_without_gateways(child, database):
     assert source.read["engines"] == ["192.0.2.8:2223=2"]
     insert(database, "UPDATE rtpengine SET socket = ''")
     said = faulty_rows(str(database.url), child.config)
-    assert said == ["rtpengine 1 is left out: socket names no engine"]
+    assert said == ["rtpengine 1 is ignored: socket lists no media relay"]
 
 
 def test_dr_number_routing_shows_matching_rule(child, database):

@@ -53,7 +53,7 @@ def test_slow_exiting_worker_does_not_delay_datagrams(system):
     system.lingering = {1}
     more = [system.send(signal.SIGTTIN), *system.passes(2)]
     assert system.run(*more, *more, system.send(signal.SIGTERM)) == 0
-    assert system.said("workers serve") == 2
+    assert system.said("workers serving") == 2
     assert system.longest_unread <= 0.5
 
 
@@ -102,10 +102,10 @@ def test_reload_without_worker_count_keeps_count_set_by_signal(system):
     script = [system.send(signal.SIGTTIN), *system.passes(5), system.send(signal.SIGHUP)]
     assert system.run(*script, *system.passes(5), system.send(signal.SIGTERM)) == 0
     assert len(places_of(system)) == 3
-    assert system.said("workers serve") == 1
+    assert system.said("workers serving") == 1
 
 
-@pytest.mark.parametrize(("count", "last"), [(2, "reloaded"), (3, "workers gone")])
+@pytest.mark.parametrize(("count", "last"), [(2, "reloaded"), (3, "old workers exited")])
 def test_reload_proceeds_as_soon_as_children_are_ready(system, count, last):
     """Children do not wake the supervisor, so it must poll faster than it checks for hangs."""
 
@@ -139,8 +139,8 @@ def test_signal_storm_leaves_limited_number_of_generations(system):
     storm = [system.send(signal.SIGTTIN), *pause, system.send(signal.SIGTTOU), *pause] * 20
     assert system.run(*storm, system.send(signal.SIGTERM)) == 0
     assert most == MOST_LEAVING
-    gone = [line for line in system.property.said if line.startswith("workers gone")]
-    assert gone[:20] == [f"workers gone {{'generation': {n}}}" for n in range(1, 21)]
+    gone = [line for line in system.property.said if line.startswith("old workers exited")]
+    assert gone[:20] == [f"old workers exited {{'generation': {n}}}" for n in range(1, 21)]
 
 
 def test_new_generation_starts_only_with_space_for_maximum_workers(system):
@@ -175,7 +175,7 @@ def test_old_workers_keep_reading_addresses_that_new_ones_lack(system):
 
 def test_call_at_old_worker_may_ring_until_timer_c(system):
     system.property.config.limits.timer_c_seconds, system.calls, gone = 30, {1: 1}, []
-    look = [*system.passes(2), lambda: gone.append(system.said("workers gone"))]
+    look = [*system.passes(2), lambda: gone.append(system.said("old workers exited"))]
     script = [system.send(signal.SIGTTIN), *look, system.world.later(85), *look, *look, *look]
     assert (system.run(*script, system.send(signal.SIGTERM)), gone[:2], gone[3]) == (0, [0, 0], 1)
 
@@ -200,7 +200,7 @@ def test_generation_numbers_after_upgrade_skip_abandoned_ones(system):
     assert (after.wanted, after.serving.number, after.leaving) == (2, 1, generations.leaving)
     system.property.no_room = True
     after.want(1), after.follow()
-    assert system.property.said[-1].startswith("workers abandoned {'generation': 4,")
+    assert system.property.said[-1].startswith("new workers aborted {'generation': 4,")
     system.property.no_room = False
     after.renew("upgrade", 1, (OTHER,))
     assert after.coming.number == 4

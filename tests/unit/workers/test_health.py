@@ -95,9 +95,9 @@ def test_a_server_serves_once_a_worker_does(child, pages):
         pages.places.begin(place)
         pages.slots.claim(FIRST_WORKER_ROW + place, 60 + place, "udp worker", 1_001)
         pages.slots.beat(FIRST_WORKER_ROW + place, NOW)
-    assert says(pages) == (1, "not serving: the server starts")
+    assert says(pages) == (1, "not serving: the server is starting")
     pages.places.stop()
-    assert says(pages) == (1, "not serving: the server stops")
+    assert says(pages) == (1, "not serving: the server is stopping")
 
 
 def test_missing_heartbeats_are_reported(pages):
@@ -106,13 +106,13 @@ def test_missing_heartbeats_are_reported(pages):
     pages.places.enter(2, 1, WorkerCommand.DRAIN), pages.places.reach(2, WorkerPhase.SERVING)
     pages.slots.claim(leaving, 52, "udp worker 3", 1_001), pages.slots.beat(leaving, 1)
     assert says(pages, 599)[0] == 0
-    assert says(pages, 600) == (1, "not serving: no process gives a sign of life for 0.7 s")
+    assert says(pages, 600) == (1, "not serving: no heartbeat from any process for 0.7 s")
     pages.slots.beat(0, NOW + 400)  # so only the workers are busy
     assert says(pages, 800)[0] == 0
-    assert says(pages, 1_000) == (1, "not serving: no process gives a sign of life for 1.1 s")
+    assert says(pages, 1_000) == (1, "not serving: no heartbeat from any process for 1.1 s")
     pages.slots.beat(FIRST_WORKER_ROW, NOW + 1_900)
     assert says(pages, 1_899)[0] == 0
-    assert says(pages, 1_900) == (1, "not serving: udp worker 2 gives no sign of life for 2.0 s")
+    assert says(pages, 1_900) == (1, "not serving: no heartbeat from udp worker 2 for 2.0 s")
     for place in (0, 1):
         pages.slots.beat(FIRST_WORKER_ROW + place, NOW + 10_400)
     assert says(pages, 10_399)[0] == 0
@@ -126,13 +126,13 @@ def test_workers_count_at_any_position_and_supervisor_from_first_beat(pages):
     pages.places.enter(last, 1, WorkerCommand.SERVE), pages.places.reach(last, WorkerPhase.SERVING)
     pages.slots.claim(FIRST_WORKER_ROW + last, 52, "the last", 1_001)
     pages.slots.beat(FIRST_WORKER_ROW + last, NOW - 3_000)
-    assert says(pages) == (1, "not serving: the last gives no sign of life for 3.0 s")
+    assert says(pages) == (1, "not serving: no heartbeat from the last for 3.0 s")
 
 
 def test_workers_that_are_just_being_replaced_are_not_frozen(pages):
     for place in (0, 1):
         pages.slots.release(FIRST_WORKER_ROW + place)
-    assert says(pages, 5_000) == (1, "not serving: the server starts")
+    assert says(pages, 5_000) == (1, "not serving: the server is starting")
 
 
 def database(state: str, loaded: bool) -> bytes:
@@ -144,10 +144,14 @@ def database(state: str, loaded: bool) -> bytes:
 @pytest.mark.parametrize(
     ("page", "status", "why"),
     [
-        (b"", 1, "not serving: the rows of the database are not loaded yet"),
-        (database("up", False), 1, "not serving: the rows of the database are not loaded yet"),
-        (database("down", False), 2, "serving, but not synchronised: no database answers"),
-        (database("down", True), 2, "serving, but not synchronised: no database answers"),
+        (b"", 1, "not serving: the data has not been loaded from the database yet"),
+        (
+            database("up", False),
+            1,
+            "not serving: the data has not been loaded from the database yet",
+        ),
+        (database("down", False), 2, "serving, but not synchronised: no database is reachable"),
+        (database("down", True), 2, "serving, but not synchronised: no database is reachable"),
         (database("up", True), 0, "serving"),
     ],
 )
@@ -160,7 +164,7 @@ def test_health_depends_on_database_load_state(child, pages, page, status, why):
     assert judge(pages, NOW, WALL).serves == (status != 1)
     commands = Commands(child)
     if status == 1:
-        with pytest.raises(CommandError, match="Not serving yet: the rows of the database"):
+        with pytest.raises(CommandError, match="Not serving yet: the data has not been loaded"):
             commands.call("uptime", {})
     else:
         assert commands.call("uptime", {})
@@ -174,9 +178,9 @@ PEER = {"node_id": 2, "next_hop": 2, "heard_ms_ago": 90}
     [
         ({}, {}, ""),
         ({"synced": False, "why": "not synced: just started"}, {}, "just started"),
-        ({"enabled": False}, {}, "an operator has taken this node out of the cluster"),
-        ({}, {"next_hop": 0, "heard_ms_ago": 4_200}, "node 2 is out of reach for 4 s"),
-        ({}, {"next_hop": 0, "heard_ms_ago": None}, "node 2 is out of reach"),
+        ({"enabled": False}, {}, "an operator has disabled this node in the cluster"),
+        ({}, {"next_hop": 0, "heard_ms_ago": 4_200}, "node 2 is unreachable for 4 s"),
+        ({}, {"next_hop": 0, "heard_ms_ago": None}, "node 2 is unreachable"),
         ({}, {"next_hop": 0, "heard_ms_ago": 10**12}, ""),  # the peer shut down cleanly
     ],
 )
@@ -184,14 +188,14 @@ def test_health_reflects_cluster_synchronization(child, pages, status, peer, why
     cluster = {"enabled": True, "synced": True, "why": "", "peers": [PEER, PEER | peer], **status}
     page = child.tables.cluster_status = Page.create(None)
     pages = pages_of(child.tables)
-    assert says(pages)[1].endswith("it has yet to look for the other nodes")
+    assert says(pages)[1].endswith("the other nodes have not been contacted yet")
     others = {"enabled": True, "synced": True, "peers": []}
     clusters = [{"status": each} for each in (others, cluster)]
     page.write(json.dumps({"at": WALL, "clusters": clusters}).encode())
     said = f"serving, but not synchronised: {why}" if why else "serving"
     assert says(pages) == (2 if why else 0, said)
     assert judge(pages, NOW, WALL + 5_000) == judge(pages, NOW, WALL)
-    assert "nothing is heard of other nodes for 5 s" in judge(pages, NOW, WALL + 5_001).why
+    assert "no cluster status update for 5 s" in judge(pages, NOW, WALL + 5_001).why
 
 
 def test_possible_split_brain_is_reported(pages):
@@ -202,7 +206,7 @@ def test_possible_split_brain_is_reported(pages):
     page = type(pages.storage).create()
     page.write(json.dumps({"at": WALL, "clusters": [{"status": status, "tags": tags}]}).encode())
     assert says(pages._replace(cluster_status=page))[1].endswith(
-        "node 2 is out of reach for 9 s, and may act for vip, day as this one does"
+        "node 2 is unreachable for 9 s, and vip, day may be active on both nodes (split brain)"
     )
 
 
@@ -210,7 +214,7 @@ def test_health_without_server_and_with_invalid_config(tmp_path, capsys, monkeyp
     file = tmp_path / "s.toml"
     file.write_text("")
     words = "health", "-c", str(file)
-    stopped = (1, f"not serving: no server runs in {tmp_path}/var\n", "")
+    stopped = (1, f"not serving: no server is running in {tmp_path}/var\n", "")
     assert called(capsys, monkeypatch, *words) == stopped
     (tmp_path / "var").mkdir()
     # stale lock file of a dead server
@@ -218,7 +222,7 @@ def test_health_without_server_and_with_invalid_config(tmp_path, capsys, monkeyp
     assert called(capsys, monkeypatch, *words) == stopped
     file.write_text("[node]\nruntime_dir = 3\n")
     status, _, err = called(capsys, monkeypatch, *words)
-    assert (status, "must be the name of a folder" in err) == (int(HealthStatus.UNKNOWN), True)
+    assert (status, "must be a directory path" in err) == (int(HealthStatus.UNKNOWN), True)
 
 
 def test_server_of_another_user_cannot_be_queried(tmp_path):
@@ -229,7 +233,9 @@ def test_server_of_another_user_cannot_be_queried(tmp_path):
         found = health.look(tmp_path)
         assert (found.status, found.serves) == (HealthStatus.UNKNOWN, False)
         for question in (partial(ask, tmp_path, "ps", []), partial(reload, tmp_path)):
-            with pytest.raises(SipherdError, match="is another user's: ask as root") as refused:
+            with pytest.raises(
+                SipherdError, match="belongs to another user: run this command as root"
+            ) as refused:
                 question()
             assert refused.value.exit_status is ExitStatus.NOT_ALLOWED
     finally:
@@ -302,8 +308,8 @@ def test_server_with_incomplete_files_counts_as_starting(waiter):
     for name in ("storage.state", RELOADS):
         (waiter.folder / name).unlink()
         (waiter.folder / name).touch()
-    assert health.look(waiter.folder).why == "not serving: the server starts"
-    with pytest.raises(SipherdError, match=f"`kill -HUP {os.getpid()}`, and see its log"):
+    assert health.look(waiter.folder).why == "not serving: the server is starting"
+    with pytest.raises(SipherdError, match=f"`kill -HUP {os.getpid()}` and check its log"):
         reload(waiter.folder)
 
 
@@ -321,11 +327,11 @@ def test_reload_waits_for_reload_that_began_after_its_request(waiter, child):
     waiter.then[2] = partial(ReloadOutcome(6, 6, 9).write, page)
     assert reload(waiter.folder).edition == 9
     assert waiter.signals == [(0, os.getpid(), signal.SIGHUP)]
-    with pytest.raises(NoAnswer, match="has not answered for 2 s"):
+    with pytest.raises(NoAnswer, match="has not responded for 2 s"):
         reload(waiter.folder, 2.0)
     assert waiter.slept == 2 + 16
     waiter.then[19] = waiter.end
-    with pytest.raises(NotRunning, match="the server has ended"):
+    with pytest.raises(NotRunning, match="the server has exited"):
         reload(waiter.folder)
 
 
@@ -357,7 +363,7 @@ def test_watch_reports_changes_but_ignores_brief_ones(waiter, pages):
         with pytest.raises(ZeroDivisionError):
             quick_commands.health(file, watch=True)
         said = (waiter.folder / "heard").read_text()
-    assert said == f"{os.getpid()}\n0 serving\n1 not serving: the server stops\n"
+    assert said == f"{os.getpid()}\n0 serving\n1 not serving: the server is stopping\n"
     began = waiter.slept
     assert health.look(waiter.folder).status is HealthStatus.NOT_SERVING
     assert waiter.slept - began == 8, "a second, on a machine that is too busy for all looks"
@@ -436,7 +442,10 @@ def test_every_statistic_has_a_metric_of_its_own(whole):
     assert found["sipherd_receive_drops_total"] == 0
     assert found["sipherd_location_capacity"] == 1_000
     assert found["sipherd_dialog_capacity"] == 100
-    assert b"# HELP sipherd_core_timestamp Seconds since the start.\n" in NodeMetrics(whole).text()
+    assert (
+        b"# HELP sipherd_core_timestamp Seconds since the server started.\n"
+        in NodeMetrics(whole).text()
+    )
 
 
 def test_metrics_include_peer_calls_and_omit_unknown_values(whole, monkeypatch):
@@ -696,7 +705,7 @@ def test_status_code_for_each_request(child, line, host, status):
 def test_health_endpoint_accepts_common_load_balancer_probes(child, line):
     answer = said_to(MetricsEndpoint(child, ADDRESS, Forks(child)), line + b" HTTP/1.0\r\n\r\n")
     assert answer.startswith(b"HTTP/1.1 503 ")
-    assert answer.endswith(b"not serving: the server starts\n")
+    assert answer.endswith(b"not serving: the server is starting\n")
 
 
 @pytest.mark.parametrize(

@@ -66,14 +66,14 @@ def test_history_explains_missed_call_by_expired_registration(child, keeper):
     keeper.keep(missed)
     keeper.keep(missed._replace(other=b"nobody@example.com", call_id=b"c2@x"))
     keeper.keep(Event(EventKind.UNREGISTERED, later * 1_000 + 9, b"nobody@example.com"))
-    assert told(child, "4930222")[1].startswith("registration ran out, last at 203.0.113.9:40001")
+    assert told(child, "4930222")[1].startswith("registration expired, last at 203.0.113.9:40001")
     there = Event(EventKind.REGISTERED, later * 1_000 + 9, b"there@example.com")
     keeper.keep(there)
     keeper.keep(missed._replace(other=there.who, call_id=b"c3@x", at_ms=there.at_ms))
     first, second, third = sorted(told(child, "+4930111"))
     assert third == "called there@example.com: not reached: no phone is registered"
     assert first.startswith(f"called {BOB.decode()}: not reached: no phone is registered since ")
-    assert second.endswith("no phone is registered, nor was one lately")
+    assert second.endswith("no phone is registered, and none was recently")
 
 
 def test_later_rejections_do_not_change_time_since_phone_left(child, keeper):
@@ -172,10 +172,10 @@ def test_each_rejection_source_has_its_own_message():
     events = [CALL._replace(code=403, refuser=each) for each in named]
     sentences = {refusal(each._replace(phrase=b"No")) for each in events}
     assert len(sentences) == len(named)
-    assert not any("refused by" in each for each in sentences)
+    assert not any("rejected (" in each for each in sentences)
     taken = CALL._replace(code=486, refuser=b"limit parked")
-    assert refusal(taken) == "refused here: somebody else waits there"
-    assert refusal(CALL._replace(code=487)) == "the caller gave up"
+    assert refusal(taken) == "rejected locally: the parking slot is occupied"
+    assert refusal(CALL._replace(code=487)) == "the caller cancelled"
 
 
 def test_each_event_message_includes_its_details():
@@ -204,7 +204,7 @@ def test_unknown_event_kind_is_shown_by_number(child, keeper):
 def test_calls_are_described_from_view_of_queried_party():
     event = CALL._replace(code=200, duration_ms=252_000, gateways=b"north south")
     alice, bob = ALICE.decode(), BOB.decode()
-    talked = "talked for 4 min 12 s, by south"
+    talked = "talked for 4 min 12 s, via south"
     assert sentence(event, b"4930111") == f"called {bob}, {talked}"
     assert sentence(event, b"4930222") == f"{alice} called, {talked}"
     assert sentence(event, b"c1@x") == f"{alice} called {bob}, {talked}"
@@ -216,7 +216,7 @@ def test_transferred_call_names_transferor(keeper, child):
     record.created_ms, record.refuser, record.transferred_by = NOW * 1_000, b"phone", b"carl@x.org"
     record.phrase = b"Busy Here"
     keeper.keep(event_of(decode(record.key, encode(record))))
-    said = ', transferred by carl@x.org: the phone called says 486 "Busy Here"'
+    said = ', transferred by carl@x.org: the callee responded 486 "Busy Here"'
     assert told(child, "4930111") == [f"called {BOB.decode()}{said}"]
     assert told(child, "4930222") == [f"{ALICE.decode()} called{said}"]
     moved = CALL._replace(code=200, duration_ms=5_000, transferred_by=b"b2b_bridge")
@@ -225,7 +225,7 @@ def test_transferred_call_names_transferor(keeper, child):
 
 def test_transferor_history_shows_transfer_result(keeper, child):
     keeper.keep(CALL._replace(code=486, refuser=b"phone", transferred_by=b"+4930333@example.com"))
-    said = f"transferred {ALICE.decode()} to {BOB.decode()}: the phone called says 486"
+    said = f"transferred {ALICE.decode()} to {BOB.decode()}: the callee responded 486"
     for about in ("4930333", "+4930333@example.com", "030 333"):
         assert told(child, about) == [said]
     assert not told(child, "203.0.113.8")  # an event is indexed under four names at most
@@ -281,7 +281,7 @@ def test_queued_events_wait_for_history_file_while_space_remains(child, keeper, 
     for number in range(200):
         child.log.keep(CALL._replace(code=200, call_id=b"c%d@x" % number))
     later.tick(0.0, NOW * 1_000)
-    assert "no history is written reason=" in lines[-1]
+    assert "cannot write history reason=" in lines[-1]
     keeper.tick(1.0, NOW * 1_000)
     assert (events.empty, len(told(child, "c199@x")), len(pauses) > 2) == (True, 1, True)
     while events.used_bytes < events.size // 2:
@@ -299,7 +299,7 @@ def test_repeated_events_are_merged_into_one_entry(child, keeper):
         keeper.keep(again)
     (one,) = told(child, "203.0.113.8")
     assert ", 212 times since " in one
-    assert one.startswith("4930111@example.com: registration refused here: wrong password")
+    assert one.startswith("4930111@example.com: registration rejected locally: wrong password")
     for number in range(2):
         keeper.keep(wrong._replace(who=BOB, source=b"203.0.113.9:1", at_ms=wrong.at_ms + number))
     assert ", 2 times since " in told(child, "203.0.113.9")[0]

@@ -157,11 +157,14 @@ def test_listen_address_and_listen_failure_are_logged_once(child, lines, monkeyp
             address = Endpoint(*taken.getsockname())
             endpoint = HttpCommands(child, address, None, Commands(child), Forks(child))  # type: ignore[arg-type]
             task = asyncio.create_task(endpoint.serve())
-            assert f'commands not served address={address} reason="Address already' in await turns()
+            assert (
+                f'management interface cannot listen address={address} reason="Address already'
+                in await turns()
+            )
             monkeypatch.setattr(socket, "create_server", lambda *_, **__: bytes(1 << 62))
             assert "reason=MemoryError()" in await turns(), "another reason is news"
             monkeypatch.setattr(socket, "create_server", create_server)
-        assert f"commands are served address={address}" in await turns()
+        assert f"management interface listening address={address}" in await turns()
         monkeypatch.setattr(http_endpoint, "AGAIN_S", 600.0)
         await asyncio.sleep(0)
         loop, listener = asyncio.get_running_loop(), endpoint.connections._listener
@@ -219,10 +222,13 @@ def test_form_post_redirects_back_and_page_failure_is_reported(child, monkeypatc
     assert asked(child, "POST /mi", {}, b" \n")[0] == 400
     assert asked(child, "GET /?" + "a&" * 20, {})[0] == 400, "no form has so many fields"
     monkeypatch.setattr("workers.control.status_page.Page.render", lambda *_: 1 / 0)
-    assert asked(child, "GET /", {}) == (500, b"There is no page now: its process has died.\n")
+    assert asked(child, "GET /", {}) == (
+        500,
+        b"The status page is unavailable: the process that ran the command crashed.\n",
+    )
     monkeypatch.setattr("workers.control.status_page.Page.render", lambda *_: signal.pause())
     monkeypatch.setattr("workers.control.forks.LONGEST_S", 0.0)
-    assert asked(child, "GET /", {}) == (500, b"There is no page now: it took too long.\n")
+    assert asked(child, "GET /", {}) == (500, b"The status page is unavailable: timed out.\n")
 
 
 def test_failed_login_is_delayed_and_counted_even_if_evicted(child, monkeypatch):

@@ -239,11 +239,11 @@ def test_kit_registers_contacts_and_reports_misuse(kit):
         office.register("sip:carol@office.example", contact)
     with pytest.raises(SipherdError, match="cannot be registered"):
         office.register("sip:bob@elsewhere.example", "sip:bob@192.0.2.2")
-    with pytest.raises(SipherdError, match="there is no gateway south"):
+    with pytest.raises(SipherdError, match="unknown gateway south"):
         office.gateway("south", up=False)
-    with pytest.raises(SipherdError, match="routes name south, which is none"):
+    with pytest.raises(SipherdError, match="routes refer to unknown gateway south"):
         kit(gateways={"a": {"members": {"n": {"uri": "sip:n"}}}}, routes={"49": ["n", "south"]})
-    with pytest.raises(SipherdError, match="calls are counted with profiles"):
+    with pytest.raises(SipherdError, match="counting calls needs profiles"):
         kit('[gateways.a.members]\nn = { uri = "sip:n" }\n').gateway("n", calls=1)
 
 

@@ -198,7 +198,11 @@ def test_ban_applies_on_peers_unless_they_trust_source(child, config, log, tmp_p
 )
 def test_ban_duration_must_be_within_limits(bans, seconds, is_possible):
     assert not bans.ban("10.1.2.3", 1), "it is trusted"
-    with nullcontext() if is_possible else pytest.raises(ValueError, match="lasts up to"):
+    with (
+        nullcontext()
+        if is_possible
+        else pytest.raises(ValueError, match="must be positive and at most")
+    ):
         assert bans.ban("192.0.2.1", seconds)
 
 

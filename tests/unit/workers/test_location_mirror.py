@@ -275,9 +275,9 @@ def test_rows_are_deleted_even_without_removals_table(mirror, editor, lines, mon
             assert mirror.removals.news() == []
         usable.append(mirror.removals.is_usable)
     assert usable == [False, False, True], "the table is made anew"
-    assert sum("removals not shared" in line for line in lines) == 1
+    assert sum("cannot share deleted registrations" in line for line in lines) == 1
     execute(mirror, "DROP TABLE sipherd_removed"), mirror.hear()
-    assert sum("removals not shared" in line for line in lines) == 2
+    assert sum("cannot share deleted registrations" in line for line in lines) == 2
 
 
 def test_removals_are_recorded_on_retry_after_deadlock(mirror, editor):
@@ -469,7 +469,7 @@ def test_unreadable_removals_table_is_logged_once_and_skipped(mirror, make_mirro
     mirror = make_mirror() if is_new else mirror
     for _ in range(2):
         mirror.compare() if is_new else mirror.hear()
-    (told,) = (line for line in lines if "removals not shared" in line)
+    (told,) = (line for line in lines if "cannot share deleted registrations" in line)
     assert 'reason="no such column: sipherd_removed.id" remedy="sipherd db upgrade"' in told
     assert not mirror.removals.is_usable
 

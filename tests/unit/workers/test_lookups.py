@@ -201,9 +201,9 @@ def test_worker_receives_status_and_failure_of_each_lookup(play, lines):
         await asker.ask(odd, asker.session)
 
     assert [said[1:] for said in play(ask)] == [*questions.values(), (0, UNREACHABLE)]
-    assert sum("look-up failed" in line for line in lines) == 2
+    assert sum("HTTP lookup failed" in line for line in lines) == 2
     assert "http:" not in "".join(lines), "a URL may hold a password"
-    assert "look-up failed host=127.0.0.1 error=ValueError" in lines[-1]
+    assert "HTTP lookup failed host=127.0.0.1 error=ValueError" in lines[-1]
 
 
 def test_push_response_status_is_mapped_for_worker(play):

@@ -113,10 +113,10 @@ def test_phone_is_found_by_any_notation_of_its_number(child, keeper):
         assert f"called {BOB.decode()}" in found
         assert Commands(child).call("history", [written])["events"]
     keeper.keep(CALL._replace(who=b"4940555100@example.com", call_id=b"c2@x", code=486))
-    assert "Which one?" in page(child, q="555100")
+    assert "Multiple matches" in page(child, q="555100")
     assert Commands(child).call("history", ["555100"])["events"] == []
     keeper.keep(CALL._replace(who=b"555100@example.com", call_id=b"c3@x", code=486))
-    assert "Which one?" not in page(child, q="555100"), "it is somebody's own"
+    assert "Multiple matches" not in page(child, q="555100"), "it is somebody's own"
 
 
 @pytest.mark.parametrize(
@@ -164,7 +164,7 @@ def test_headline_lists_every_problem(child, keeper):
         keeper.keep(CALL._replace(call_id=b"%d" % number, phrase=b"\xe4", **NORTH))
     found = Page(child, Commands(child), Health(HealthStatus.NOT_SYNCED, "apart")).render({})
     assert (
-        r"Apart. Gateway north refused the last 3 calls: 403 \xe4. Gateway south is down: No. Find"
+        r"Apart. Gateway north rejected the last 3 calls: 403 \xe4. Gateway south is down: No. Find"
     ) in words(found.decode())
     assert (b" autofocus>" in found, "autofocus" in page(child, q="x")) == (True, False)
 
@@ -176,9 +176,9 @@ def test_repeated_event_is_ordered_by_last_occurrence(child, keeper):
     keeper.keep(often._replace(at_ms=(began + 600) * 1_000, until_s=0, code=404, call_id=b"2"))
     for asked in ("", "north"):
         found = words(page(child, q=asked))
-        assert re.findall(r"refused: (\d+)", found) == ["403", "404"]
+        assert re.findall(r"rejected by gateway \w+ ?: (\d+)", found) == ["403", "404"]
         assert f"{clock(began + DAY_S - 120)} {ALICE.decode()} called" in found
-        assert "Gateway north refused the last 3 calls" in found
+        assert "Gateway north rejected the last 3 calls" in found
 
 
 def test_gateway_has_own_history_and_is_listed_first_when_rejecting(child, keeper):
@@ -189,11 +189,11 @@ def test_gateway_has_own_history_and_is_listed_first_when_rejecting(child, keepe
             refused._replace(at_ms=CALL.at_ms + number, refuser=rejection_sources.GATEWAY + name)
         )
     found = words(page(child, q="south"))
-    assert re.findall(r"refused: \d+|up again", found) == [
-        *(f"refused: {code}" for code in (502, 501, 500)),
+    assert re.findall(r"rejected by gateway south ?: \d+|up again", found) == [
+        *(f"rejected by gateway south : {code}" for code in (502, 501, 500)),
         "up again",
     ]
-    assert re.findall(r"(\w+) \w+ 0 of any", words(page(child))) == ["south", "north"]
+    assert re.findall(r"(\w+) \w+ 0 of unlimited", words(page(child))) == ["south", "north"]
 
 
 def test_user_agent_is_escaped(child):
@@ -204,7 +204,7 @@ def test_user_agent_is_escaped(child):
 def test_phone_is_shown_with_full_aor_and_bare_address(child):
     Commands(child).call("ul_add", ["location", "alice", "sip:a@192.0.2.1:7;ob", 60])
     found = words(page(child, q="alice"))
-    assert re.search(r"Find alice@example.com Registered.* 192.0.2.1:7 Nothing", found)
+    assert re.search(r"Find alice@example.com Registered.* 192.0.2.1:7 No events", found)
     assert "<h2>Gateways" in page(child, q=" "), "nobody is asked for"
     assert "value='ali'" in page(child, phones=" ali ")
 
@@ -240,12 +240,12 @@ def test_failures_are_grouped_by_cause_with_newest_first(child, keeper, monkeypa
 
     alice, bob, source = ALICE.decode(), BOB.decode(), CALL.source.decode()
     assert told() == [
-        f'{bob} called {alice} : refused here: 403 "No" (1 more like it)',
-        f'{bob} : registration refused here: 403 "No", from {source}',
-        f'{alice} : registration refused here: 403 "No", from {source}',
-        f'{alice} called {bob} : refused here: 403 "Never"',
-        f'{alice} called {bob} : the phone called says 403 "No"',
-        f'{alice} called {bob} : refused here: 404 "No"',
+        f'{bob} called {alice} : rejected locally: 403 "No" (1 more similar)',
+        f'{bob} : registration rejected locally: 403 "No", from {source}',
+        f'{alice} : registration rejected locally: 403 "No", from {source}',
+        f'{alice} called {bob} : rejected locally: 403 "Never"',
+        f'{alice} called {bob} : the callee responded 403 "No"',
+        f'{alice} called {bob} : rejected locally: 404 "No"',
     ]
     for number, who in enumerate((ALICE, BOB)):  # these have no rejection source
         keeper.keep(CALL._replace(who=who, code=500, call_id=b"x%d" % number))
@@ -256,12 +256,14 @@ def test_failures_are_grouped_by_cause_with_newest_first(child, keeper, monkeypa
 
 def test_gateway_rejections_are_flagged_for_an_hour_with_last_response(child, keeper):
     for number, (minutes, code) in enumerate(((61, 500), (59, 501), (58, 502), (57, 503))):
-        assert "All is well." in page(child)
+        assert "No problems detected." in page(child)
         at_ms = int(time.time() - 60 * minutes) * 1_000  # NOW may be minutes ago
         call = CALL._replace(at_ms=at_ms, call_id=b"%d" % number, **NORTH)
         keeper.keep(call._replace(code=code, gateways=b"south north"))
     found = words(page(child))
-    assert "Gateway north refused the last 3 calls: 503. Gateway south refused the last 3" in found
+    assert (
+        "Gateway north rejected the last 3 calls: 503. Gateway south rejected the last 3" in found
+    )
 
 
 def test_rejected_register_does_not_hide_when_phone_expired(child, keeper):
@@ -278,7 +280,10 @@ def test_history_is_limited_to_newest_events(child, keeper, monkeypatch):
         call = CALL._replace(at_ms=CALL.at_ms + number, call_id=b"%d" % number, **NORTH)
         keeper.keep(call._replace(code=500 + number))
     for about in ("north", ALICE.decode()):
-        assert re.findall(r"refused: (\d+)", words(page(child, q=about))) == ["502", "501"]
+        assert re.findall(r"rejected by gateway \w+ ?: (\d+)", words(page(child, q=about))) == [
+            "502",
+            "501",
+        ]
     assert len(Commands(child).call("history", [ALICE.decode(), 9])["events"]) == 2
     for town in range(3):
         keeper.keep(CALL._replace(who=b"4%d777888@x" % town, call_id=b"t%d" % town, code=486))
@@ -286,15 +291,15 @@ def test_history_is_limited_to_newest_events(child, keeper, monkeypatch):
 
 
 def test_read_only_page_has_no_buttons(child):
-    assert "Switch off" in page(child, gateway="north")
+    assert "Disable" in page(child, gateway="north")
     press(Commands(child), {"gateway": "north"})  # the form gives no target state
     assert "north up" in words(page(child))
     child.config = with_one(child.config, "control", "changes", False)
     call = {"ID": "1", "callid": "c", "timestart": 0, "account": "", "from_uri": "", "to_uri": ""}
     calls = page_by(child, "c", dlg_find={"Dialogs": [call]})
-    assert "rings" in calls
+    assert "ringing" in calls
     shown = page(child) + page(child, gateway="north") + calls
-    assert not re.search("<form method|Switch|End", shown)
+    assert not re.search("<form method|Disable|Enable|End", shown)
 
 
 def test_page_lists_failures_of_last_24_hours(child, keeper):
@@ -310,16 +315,16 @@ def test_gateway_is_not_blamed_for_rejections_by_others(child, keeper, monkeypat
     for number in range(3):
         call = CALL._replace(at_ms=CALL.at_ms + number, call_id=b"%d" % number, gateways=b"north")
         keeper.keep(call._replace(code=500, refuser=rejection_sources.PHONE))
-    assert "All is well." in page(child)
+    assert "No problems detected." in page(child)
     for number in range(3):  # one caller who keeps retrying
         keeper.keep(CALL._replace(at_ms=CALL.at_ms + number, call_id=b"again", **NORTH))
-    assert "Gateway north refused the last 3 calls" in page(child)
+    assert "Gateway north rejected the last 3 calls" in page(child)
     monkeypatch.setattr("workers.control.status_page.LOOKED_AT", 4)
     for number in range(4):
-        assert "Gateway north refused" in page(child)
+        assert "Gateway north rejected" in page(child)
         carried = CALL._replace(at_ms=CALL.at_ms + 9 + number, call_id=b"s%d" % number, code=200)
         keeper.keep(carried._replace(gateways=b"south"))
-    assert "All is well." in page(child), "nobody knows whose calls it carried before"
+    assert "No problems detected." in page(child), "nobody knows whose calls it carried before"
 
 
 @pytest.mark.parametrize(("minutes", "is_blamed"), [(30, True), (70, False)])
@@ -332,7 +337,7 @@ def test_rejections_between_successful_calls_count_for_an_hour(
         carried = CALL._replace(code=200, call_id=b"%d" % ago, gateways=b"south")
         keeper.keep(carried._replace(at_ms=now_ms - ago * 60_000))
     keeper.keep(CALL._replace(at_ms=now_ms - minutes * 60_000, times=3, **NORTH))
-    assert ("Gateway north refused" in page(child)) == is_blamed
+    assert ("Gateway north rejected" in page(child)) == is_blamed
 
 
 def test_page_shows_top_profile_values_and_status_of_older_version(child, monkeypatch):
@@ -350,7 +355,7 @@ def test_page_shows_top_profile_values_and_status_of_older_version(child, monkey
 
 def test_gateway_is_flagged_when_its_calls_fail_over(child, keeper):
     for number in range(3):
-        assert "All is well." in page(child)
+        assert "No problems detected." in page(child)
         by = b"north south" if number else b"north"
         keeper.keep(
             CALL._replace(at_ms=CALL.at_ms + number, code=200, call_id=b"%d" % number, gateways=by)
@@ -358,18 +363,18 @@ def test_gateway_is_flagged_when_its_calls_fail_over(child, keeper):
     keeper.keep(
         CALL._replace(at_ms=CALL.at_ms + 3, code=200, call_id=b"3", gateways=b"north south")
     )
-    assert "Gateway north refused the last 3 calls." in page(child)
-    assert "north refuses 0 of any" in words(page(child))
+    assert "Gateway north rejected the last 3 calls." in page(child)
+    assert "north rejecting 0 of unlimited" in words(page(child))
     for to, is_blamed in (("0", False), ("1", True)):
         assert Commands(child).call("dr_gw_status", ["north", to]) == "OK"
-        assert ("All is well." in page(child)) != is_blamed
+        assert ("No problems detected." in page(child)) != is_blamed
     keeper.keep(CALL._replace(at_ms=CALL.at_ms + 4, code=200, call_id=b"4", gateways=b"north"))
-    assert "All is well." in page(child)
+    assert "No problems detected." in page(child)
 
 
 def test_all_gateways_tried_before_last_count_as_rejecting(child, keeper):
     keeper.keep(CALL._replace(code=200, times=3, gateways=b"north south west"))
-    assert words(page(child)).count("refused the last 3 calls.") == 2
+    assert words(page(child)).count("rejected the last 3 calls.") == 2
 
 
 def test_frequent_failure_does_not_hide_others(child, keeper, monkeypatch):
@@ -385,11 +390,11 @@ def test_long_lists_show_worst_entries_and_remaining_count(child, monkeypatch):
         monkeypatch.setattr(f"workers.control.status_page.{name}", 1)
     assert commands.call("dr_gw_status", ["south", "0"]) == "OK"
     health.switch(child.tables.gateways, child.tables.gateways.find(b"south"), True, b"x", 1)
-    assert "All is well." in page(child), "nobody wants it to be up"
+    assert "No problems detected." in page(child), "nobody wants it to be up"
     for phone in ("alice", "bob"):
         commands.call("ul_add", ["location", phone, "sip:x@192.0.2.1", 60])
     gateways, phones = words(page(child)), words(page(child, phones=""))
-    assert "south off 0 of any Switch on 1 more." in gateways
+    assert "south disabled 0 of unlimited Enable 1 more." in gateways
     assert ("alice@" in phones, "bob@" in phones, phones[-7:]) == (True, False, "1 more.")
 
 
@@ -412,7 +417,7 @@ def test_day_view_has_three_graphs(child, keeper):
     assert "Failures 432 in 24 hours" in words(found)
     samples = [[now - DAY_S - 1, 9, 9, 9], [now - DAY_S, 1_200, 2, 3], [now, 5, 8, 4_000]]
     drawn = curves([*samples, [now + 1, 9, 9, 9]], now)
-    told = "Calls 5 now, at most 1,200 Phones 8 now, at most 8 Failures 4,003 in 24 hours"
+    told = "Calls 5 now, peak 1,200 Phones 8 now, peak 8 Failures 4,003 in 24 hours"
     assert words(f"<body>{drawn}") == told
     assert path_of([(0, 2), (DAY_S, 8)], 8) in drawn
     path.write_text("[[1, 2, 3], [1, 2, 3, 4.5, 5]]")

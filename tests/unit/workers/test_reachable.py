@@ -70,7 +70,7 @@ def test_outage_is_logged_with_reason_and_gets_random_delay(monkeypatch, log, li
     monkeypatch.setattr(time, "monotonic", lambda: 100.0)
     database = Database("sqlite://", log)
     database.give_up("full")
-    assert "database is away database=sqlite:// error=full" in lines[0]
+    assert "database is down database=sqlite:// error=full" in lines[0]
     assert database.breaker.retry_at == 100.1875
 
 
@@ -101,11 +101,11 @@ def test_read_only_database_is_not_back_after_successful_read(tmp_path):
         with pytest.raises(Unavailable, match="readonly"):
             database.transaction(do("INSERT INTO location VALUES ('alice')"))
         database.breaker.try_again()
-    assert log.events == ["database is away"]
+    assert log.events == ["database is down"]
     database.answered()
-    assert log.events == ["database is away"]
+    assert log.events == ["database is down"]
     database.answered(changed=True)
-    assert log.events == ["database is away", "database is back"]
+    assert log.events == ["database is down", "database is up again"]
     database.close()
 
 
@@ -127,9 +127,9 @@ def test_failed_probe_backs_off_and_records_error(tmp_path):
     database.breaker.try_again()
     wait_for(database.is_well)
     for statement in ("CREATE TABLE a (b)", "DELETE FROM a"):
-        assert log.events == ["database is away"], "until it has taken a change"
+        assert log.events == ["database is down"], "until it has taken a change"
         database.transaction(lambda each, statement=statement: each.execute(text(statement)))
-    assert log.events == ["database is away", "database is back"]
+    assert log.events == ["database is down", "database is up again"]
     database.close()
 
 
@@ -149,7 +149,7 @@ def test_each_outage_is_logged_and_ends_when_failed_operation_works():
                 )
         database.breaker.succeeded()
         database.fetch(text("SELECT 1"))
-        return [event == "database is back" for event in log.events]
+        return [event == "database is up again" for event in log.events]
 
     changing = ("CREATE TABLE a (b)", "DELETE FROM a", "SELECT 1")
     assert back_after(changing, ()) == [False]
@@ -429,7 +429,9 @@ def test_mysql_session_gets_lock_timeouts_or_read_only_mode(server, reading, set
     assert told == [f"SET SESSION {setting}"]
 
 
-@pytest.mark.parametrize(("ends", "words"), [(False, "no answer within 0.01 s"), (True, "closed")])
+@pytest.mark.parametrize(
+    ("ends", "words"), [(False, "no response within 0.01 s"), (True, "closed")]
+)
 def test_unresponsive_postgresql_connection_is_closed(ends, words):
     def let_in() -> None:
         peers.append(listener.accept()[0])

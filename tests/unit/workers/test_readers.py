@@ -40,9 +40,9 @@ def test_files_unreadable_by_server_user_are_reported(folder, capsys):
     config, group, groups = load(file), os.getegid(), os.getgroups()
     assert hidden_from_server(config) == []
     script.chmod(0o640)
-    told = f"{script} cannot be read by nobody, to whom {folder} belongs"
+    told = f"{script} cannot be read by nobody, the owner of {folder}"
     check(file)
-    assert capsys.readouterr().out == f"{file}: no mistakes.\n{file}: {told}.\n"
+    assert capsys.readouterr().out == f"{file}: no errors.\n{file}: {told}.\n"
     assert hidden_from_server(config) == [told]
     os.setgroups([0])
     try:
@@ -81,7 +81,7 @@ def test_music_file_must_exist_when_media_relay_is_local(folder):
     for engine in ("192.0.2.7", '192.0.2.7", "1 == 127.0.0.1:2223=2'):
         file.write_text(f'[media]\nrtpengine = ["{engine}"]\nmusic = "{music}"\n')
         told.append(list(missing_music(load(file))))
-    assert told == [[], [f"[media] music: there is no {music} on this machine"]]
+    assert told == [[], [f"[media] music: {music} does not exist on this host"]]
     music.touch()
     assert list(missing_music(load(file))) == []
     for odd in ("", "x" * 300):  # other problems are left for the media relay to report
@@ -102,7 +102,7 @@ def test_directory_with_files_of_root_is_rejected(folder):
     (folder / LOCK).touch(0o600)
     os.seteuid(NOBODY)
     try:
-        with pytest.raises(ShmError, match="has files of another user"):
+        with pytest.raises(ShmError, match="contains files of another user"):
             lock_folder(folder)
     finally:
         os.seteuid(0)

@@ -206,7 +206,7 @@ def test_one_rejecting_child_fails_reload_for_all():
     world.children[1].willing = False
     world.tried(ConfigRevision(NEW, CODE))
     world.answers()
-    assert world.reasons == ["process 2 cannot take it over: see the line of that process"]
+    assert world.reasons == ["process 2 cannot apply the configuration: see its log message"]
     for child in world.children:
         child.look()
         assert (child.config, child.commits) == (OLD, 0)
@@ -237,7 +237,7 @@ def test_unresponsive_child_fails_reload_for_all():
     world.tick(PATIENCE_S - 1)
     assert world.reasons == []
     world.tick(2)
-    assert world.reasons == [f"process 2 did not answer within {PATIENCE_S:.0f} s"]
+    assert world.reasons == [f"process 2 did not respond within {PATIENCE_S:.0f} s"]
     first.look()
     second.look()  # too late: the offer has been withdrawn
     assert (first.commits, second.commits, second.config) == (0, 0, OLD)
@@ -319,7 +319,7 @@ def test_workers_started_for_rejected_revision_are_abandoned():
     world.generations.coming = "workers for other addresses"
     world.generations.abandon = given_up.append
     world.answers()
-    assert given_up == ["the reload was refused"]
+    assert given_up == ["the reload was rejected"]
 
 
 def test_offer_after_rejected_one_gets_new_number():
@@ -345,9 +345,9 @@ def test_offer_after_rejected_one_gets_new_number():
             b"x.toml:3:\fno.\n\n  x.toml:4: cut \xc3\n",
             ["x.toml:3:\fno.", "x.toml:4: cut \ufffd"],
         ),
-        (ExitCode.CONFIG_ERROR, b"", ["trying it ended by exit status 4 (config error)"]),
-        (ExitCode.CRASHED, b"", ["trying it ended by exit status 1 (crashed)"]),
-        (NO_MEMORY, b"", ["there is not enough memory to try it"]),
+        (ExitCode.CONFIG_ERROR, b"", ["validation failed: exit status 4 (config error)"]),
+        (ExitCode.CRASHED, b"", ["validation failed: exit status 1 (crashed)"]),
+        (NO_MEMORY, b"", ["not enough memory to validate the configuration"]),
     ],
 )
 def test_failed_trial_is_logged(status, said, reasons):
@@ -400,8 +400,8 @@ def test_reload_command_receives_first_errors():
     ("error", "status", "said"),
     [
         (MemoryError(), NO_MEMORY, ""),
-        (SystemError("?"), ExitCode.CONFIG_ERROR, "SystemError('?') while it was tried."),
-        (SystemExit(0), ExitCode.CONFIG_ERROR, "SystemExit(0) while it was tried."),
+        (SystemError("?"), ExitCode.CONFIG_ERROR, "SystemError('?') during validation."),
+        (SystemExit(0), ExitCode.CONFIG_ERROR, "SystemExit(0) during validation."),
         (ConfigError(["x.toml:3: no\n."]), ExitCode.CONFIG_ERROR, "x.toml:3: no ."),
         (ConfigError(["\udcff", *"abcdefghij"]), ExitCode.CONFIG_ERROR, "\n".join("?abcdefghi")),
         (ConfigError(["x" * SAID_BYTES + "y"]), ExitCode.CONFIG_ERROR, "x"),
@@ -436,7 +436,7 @@ def test_trial_has_time_and_memory_limits_and_idle_priority(monkeypatch):
 
 @pytest.mark.parametrize(
     ("error", "why"),
-    [(OSError(11, ""), "Resource temporarily unavailable"), (MemoryError(), "no memory")],
+    [(OSError(11, ""), "Resource temporarily unavailable"), (MemoryError(), "out of memory")],
 )
 def test_fork_failure_rejects_reload(error, why):
     world = World()
@@ -444,7 +444,7 @@ def test_fork_failure_rejects_reload(error, why):
     world.changes.reload()
     assert world.changes.due(5.0) == 5.0
     world.tick()
-    assert world.reasons == [f"no process can be forked to try it: {why}"]
+    assert world.reasons == [f"cannot fork the validation process: {why}"]
     assert world.changes.due(5.0) == FOREVER
 
 
@@ -479,7 +479,7 @@ def test_changed_settings_that_need_restart_are_reported(tmp_path):
     file.write_text("")
     running = load(file)
     file.write_text("[node]\nid = 2\n")
-    with pytest.raises(ConfigError, match=r"a\.toml: \[node\] id cannot change"):
+    with pytest.raises(ConfigError, match=r"a\.toml: \[node\] id cannot be changed"):
         read_revision(running, CODE)
     other = Config.model_validate({"node": {"id": 2}, "location": {"capacity": 99}, "log": {}})
     assert moved(fixed(OLD), NEW) == []

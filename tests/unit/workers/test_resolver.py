@@ -309,7 +309,7 @@ def test_short_names_use_search_list(server, tmp_path, make_loop, monkeypatch):
     assert loop.resolve(b"none") == []
     assert loop.failure == "no such host"
     server.silent = {"lost.lan.example"}
-    assert (loop.resolve(b"lost"), loop.failure) == ([], "DNS does not answer"), "it may be there"
+    assert (loop.resolve(b"lost"), loop.failure) == ([], "DNS timeout"), "it may be there"
     replace(conf, "domain lan.example\n")
     loop.clock.ahead = 40.0
     assert (loop.resolve(b"gw"), loop.resolve(b"near")) == ([], [b"192.0.2.1:5060"])
@@ -319,7 +319,7 @@ def test_short_names_use_search_list(server, tmp_path, make_loop, monkeypatch):
 def test_failing_nameserver_gives_lookup_failure(loop, server, fault):
     setattr(server, fault, {"h.example"})
     assert loop.resolve(b"h.example", 5060) == []
-    assert loop.failure == "DNS does not answer"
+    assert loop.failure == "DNS timeout"
     assert (loop.resolver.failures, loop.resolver.outstanding) == (1, 0)
 
 
@@ -381,7 +381,7 @@ def test_lookup_times_out_after_five_query_timeouts(server, make_loop):
     for loop.clock.ahead in (0.0, 140.0, 150.0):
         loop.resolver.expire()
         loop.resolver.resolve(b"h.example", 5060, b"", loop.found.append)
-    assert [located.failure for located in loop.found] == ["DNS does not answer"] * 2
+    assert [located.failure for located in loop.found] == ["DNS timeout"] * 2
     while loop.resolver.outstanding:
         loop.tick()
     assert [len(located.targets) for located in loop.found] == [0, 0, 1]
@@ -395,7 +395,7 @@ def test_all_overdue_lookups_expire_together(make_loop):
         loop.resolver.resolve(name, 5060, b"", loop.found.append)
     loop.clock.ahead = 30.0
     loop.resolver.expire()
-    assert [located.failure for located in loop.found] == ["DNS does not answer"] * 2
+    assert [located.failure for located in loop.found] == ["DNS timeout"] * 2
 
 
 def test_concurrent_lookups_of_one_name_share_a_query(loop, server):
@@ -418,7 +418,7 @@ def test_outstanding_queries_are_limited(server, make_loop):
     for number in range(30):
         loop.resolver.resolve(b"h%d.example" % number, 5060, b"", loop.found.append)
     assert loop.resolver.outstanding == 10
-    assert [located.failure for located in loop.found] == ["too many DNS questions are open"] * 20
+    assert [located.failure for located in loop.found] == ["too many pending DNS queries"] * 20
     assert loop.resolver.refused == 20
     loop.run(30)
     assert sum(bool(located.targets) for located in loop.found) == 10
@@ -431,7 +431,7 @@ def test_cache_hits_succeed_when_query_limit_is_reached(server, make_loop):
     assert loop.resolve(b"gw.example", 5060)
     loop.resolver.resolve(b"slow.example", 5060, b"", lambda _: None)
     assert loop.resolve(b"gw.example", 5070) == [b"192.0.2.1:5070"]
-    assert (loop.resolve(b"gw.example"), loop.failure) == ([], "too many DNS questions are open")
+    assert (loop.resolve(b"gw.example"), loop.failure) == ([], "too many pending DNS queries")
     assert (loop.resolver.refused, loop.resolver.outstanding) == (1, 2)
     loop.clock.ahead = 31.0  # the negative AAAA entry has expired, the A record has not
     loop.resolver.resolve(b"gw.example", 5060, b"", loop.found.append)

@@ -183,9 +183,9 @@ def test_socket_failure_for_more_workers_gives_readable_error(held, tmp_path, mo
     with socket.socket(fileno=os.dup(group.fds[3])) as fourth:
         fourth.bind(("127.0.0.1", 0))  # a socket cannot be bound twice
     held.bind_sockets(4)
-    assert "socket not bound" in (tmp_path / "log").read_text()
+    assert "cannot bind socket" in (tmp_path / "log").read_text()
     monkeypatch.setattr(socket, "SOCK_DGRAM", 99)  # an invalid socket type
-    with pytest.raises(SipherdError, match=f"udp {endpoint} cannot be listened on"):
+    with pytest.raises(SipherdError, match=f"udp {endpoint} cannot be bound"):
         held.make_room([endpoint], [*range(3, 8)])
     held.give_back(set())
 
@@ -227,7 +227,7 @@ def test_unused_resources_are_not_created_or_needed_by_upgrade(config, tmp_path)
     assert len(streams.listening()) == 1
     streams.stop_listening()
     for change, said in (
-        ({"form": 0}, "another way"),
+        ({"form": 0}, "different inter-process protocol"),
         ({"settings": {"node": {"id": 8}, "location": {"capacity": 9}}}, "id can.*capacity can"),
     ):
         with pytest.raises(SipherdError, match=said):

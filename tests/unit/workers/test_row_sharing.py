@@ -101,9 +101,9 @@ def test_rows_written_on_one_node_are_reported_on_both(child, tmp_path, lines):
             {"subscriber": [["alice", "example.com"]], "domain": [["a"], ["b"]]}
         ]
     assert Side(child, tmp_path, 1).thread._rows.known.root == one.thread._rows.known.root
-    assert any("message about rows unreadable node=2" in line for line in lines)
+    assert any("invalid table replication message node=2" in line for line in lines)
     assert one.thread._rows.known.root == other.thread._rows.known.root
-    for said in ("rows written here ", "rows of another node node=1 "):
+    for said in ("local row changes detected ", "rows received from node node=1 "):
         (line,) = (line for line in lines if said in line)
         assert {"subscriber=1", "domain=2"} <= {*line.split()}
     fewer = Side(child, tmp_path, 1, "domain")
@@ -145,12 +145,12 @@ def test_peer_with_other_tables_is_logged_once_and_ignored_until_equal(child, tm
     stranger.thread._tell_at = 0.0
     talk(one, stranger)
     assert one.changes == []
-    assert sum("node shares other tables" in line for line in lines) == 2, "each says it"
+    assert sum("node replicates different tables" in line for line in lines) == 2, "each says it"
     same = Side(child, tmp_path, 2)
     talk(one, same)
     assert one.changes == [{"subscriber": [["alice", "example.com"]]}]
     talk(one, Side(child, tmp_path, 2, "subscriber"))
-    assert sum("node shares other tables node=2" in line for line in lines) == 2
+    assert sum("node replicates different tables node=2" in line for line in lines) == 2
 
 
 def test_timing_of_checksum_announcements_and_requests(child, tmp_path, monkeypatch):
@@ -221,7 +221,7 @@ def test_thread_survives_database_errors(child, tmp_path, lines):
     with pytest.raises(SystemExit):
         thread.work()
     assert done == ["load", 5.0, "load", "turn", 60.0, "turn", "turn"]
-    assert "rows not shared reason=no" in lines[-1]
+    assert "table replication failed reason=no" in lines[-1]
 
 
 def test_messages_pass_between_thread_and_process(child):
@@ -287,9 +287,9 @@ def test_unshareable_rows_do_not_block_others(child, tmp_path, lines):
     talk(one, other)
     found = in_database(other, "SELECT domain FROM domain ORDER BY domain")
     assert found == [("a.example",), ("z.example",)]
-    told = [line.partition(": row not shared table=")[2][:7] for line in lines]
+    told = [line.partition(": row not replicated table=")[2][:7] for line in lines]
     assert sorted(filter(None, told)) == ["domain "] * 4 + ["keyless"]
-    assert sum("too long to be told" in line for line in lines) == 2
+    assert sum("too large to replicate" in line for line in lines) == 2
     (taken,) = (each["domain"] for each in other.changes if "domain" in each)
     assert sorted(taken) == [["a.example"], ["z.example"]]
     in_database(one, "DELETE FROM domain WHERE domain IN ('bad', 'a.example')"), look(one)
@@ -574,7 +574,7 @@ def test_table_is_logged_each_time_it_becomes_unshareable(child, tmp_path, lines
         in_database(side, "DROP TABLE dr_groups")
         if columns:
             in_database(side, f"CREATE TABLE dr_groups ({columns})")
-        look(side), told.append(sum("row not shared table=dr_groups" in line for line in lines))
+        look(side), told.append(sum("row not replicated table=dr_groups" in line for line in lines))
     assert told == [1, 1, 1, 2, 2, 3]
 
 

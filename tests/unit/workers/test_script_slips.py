@@ -47,13 +47,16 @@ TIMED = "from proxy.routing.server import every\n" + "\n".join(
     ("text", "told"),
     [
         ("def on_request(request): pass", "has no `async def on_request(request)`"),
-        ("on_reply = 5", "on_reply is no function"),
+        ("on_reply = 5", "on_reply is not a function"),
         ("async def on_reply(request, reply): pass", "on_reply must be a plain `def`"),
-        ("def find_password(server, name, realm): pass", "find_password is no `async def`"),
-        ("if", "policy.py:2: the routing script is no valid Python"),
+        ("def find_password(server, name, realm): pass", "find_password must be an `async def`"),
+        ("if", "policy.py:2: the routing script is not valid Python"),
         ("1 / 0", "running the routing script failed: ZeroDivisionError("),
         ("raise SystemExit", "running the routing script failed: SystemExit()"),
-        (f"{TIMED}\nlast = every(5)(on_request)", f"more than {SCRIPT_TIMERS} functions have @ev"),
+        (
+            f"{TIMED}\nlast = every(5)(on_request)",
+            f"more than {SCRIPT_TIMERS} functions are decorated",
+        ),
         (TIMED, ""),
     ],
 )
@@ -429,15 +432,15 @@ def test_each_imported_module_is_linted_in_its_own_namespace(tmp_path, monkeypat
         ("request.profile_size('x')", "profile_size(): [dialog] does not declare the profile x."),
         (
             "await request.sql_query(ROW, name='x')",
-            "sql_query(): a query names each of its values, and no other: name, user.",
+            "sql_query(): the query's placeholders and the given values do not match: name, user.",
         ),
         (
             "await request.sql_query('DELETE FROM x')",
-            "sql_query(): a query reads: it begins with SELECT or WITH.",
+            "sql_query(): a query must begin with SELECT or WITH.",
         ),
         (
             "await request.sql_execute('SELECT 1')",
-            "sql_execute(): a change begins with INSERT, UPDATE, DELETE or REPLACE.",
+            "sql_execute(): a write statement must begin with INSERT, UPDATE, DELETE or REPLACE.",
         ),
         ("request.ban('192.0.2.9', 60)", "ban(): [flood] is not enabled."),
         (
@@ -627,11 +630,11 @@ def test_reload_rejects_new_lint_errors_but_accepts_running_policy(tmp_path):
     for test, said in (
         ("def self_test():\n    assert 100 in ()\n", "AssertionError"),
         ("async def self_test():\n    assert 100 in ()\n", "AssertionError"),
-        ("import asyncio\nasync def self_test():\n    await asyncio.sleep(0)\n", ".*it waits"),
+        ("import asyncio\nasync def self_test():\n    await asyncio.sleep(0)\n", ".*it awaits"),
         ("def self_test():\n    raise SystemExit(0)\n", "SystemExit"),
     ):
         script.write_text(f"async def on_request(request):\n    pass\n{test}")
-        with pytest.raises(ConfigError, match=f"self_test of the routing script: {said}"):
+        with pytest.raises(ConfigError, match=f"self_test of the routing script failed: {said}"):
             read_revision(config, serving)
     script.write_text("async def on_request(request):\n    pass\nasync def self_test(): pass\n")
     assert read_revision(config, serving).config == config

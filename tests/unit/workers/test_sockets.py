@@ -108,15 +108,18 @@ def test_narrowing_group_keeps_bound_sockets(group):
         assert last.getsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF) == 2 * group.receive_buffer
     with socket.socket() as stream:
         stream.bind(("127.0.0.1", 0))
-        with pytest.raises(SocketError, match="is something else"):
+        with pytest.raises(SocketError, match="is not the socket for udp"):
             open_group(Endpoint(*stream.getsockname()), 1, 65_536, [stream.fileno()])
-    with socket.socket(type=socket.SOCK_DGRAM) as other, pytest.raises(SocketError, match="else"):
+    with (
+        socket.socket(type=socket.SOCK_DGRAM) as other,
+        pytest.raises(SocketError, match="is not the socket"),
+    ):
         adopt_group(group.endpoint, [group.fds[0], other.fileno()])
     stranger = os.dup(group.fds[0])
     os.set_blocking(stranger, True)  # as a service manager passes it
     again = open_group(group.endpoint, 1, 65_536, kept := [group.fds[1], stranger])
     assert (again.fds, again.bound, os.get_blocking(stranger)) == (kept, 2, False)
-    with pytest.raises(SocketError, match="is something else"):
+    with pytest.raises(SocketError, match="is not the socket for udp"):
         open_group(Endpoint("127.0.0.1", free_port()), 1, 65_536, [stranger])
     os.close(stranger)
 
@@ -344,9 +347,12 @@ def test_stream_listener_uses_advertised_address():
 @pytest.mark.parametrize(
     ("number", "why"),
     [
-        (errno.EADDRINUSE, "udp x is taken: another program listens there."),
-        (errno.EACCES, "udp x needs a right this user does not have: use a port above 1023."),
-        (errno.ENODEV, "udp x cannot be listened on: No such device."),
+        (errno.EADDRINUSE, "udp x is already in use by another program."),
+        (
+            errno.EACCES,
+            "udp x is a privileged port: grant CAP_NET_BIND_SERVICE or use a port above 1023.",
+        ),
+        (errno.ENODEV, "udp x cannot be bound: No such device."),
     ],
 )
 def test_bind_error_gives_readable_message(number, why):
@@ -355,7 +361,7 @@ def test_bind_error_gives_readable_message(number, why):
 
 def test_port_in_use_gives_readable_error(group):
     endpoint = group.endpoint
-    with pytest.raises(SocketError, match=rf"^udp {endpoint} is taken: another program"):
+    with pytest.raises(SocketError, match=rf"^udp {endpoint} is already in use by another program"):
         open_group(endpoint, 1, 65_536, [])
 
 
@@ -363,7 +369,7 @@ def test_group_does_not_join_foreign_reuseport_socket():
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as other:
         other.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
         other.bind(("127.0.0.1", 0))
-        with pytest.raises(SocketError, match="is taken"):
+        with pytest.raises(SocketError, match="is already in use"):
             open_group(Endpoint("127.0.0.1", other.getsockname()[1]), 2, 65_536, [])
 
 
@@ -503,7 +509,7 @@ def test_filters_are_attached_under_overload_and_removed_after(ours, shedder):
     counting.fd = os.eventfd(0)  # a descriptor that accepts no filter
     early.follow(101.0), os.close(counting.fd)
     assert [(each[1], [*each[2]]) for each in log.events] == [
-        ("overload filter refused", ["reason"])
+        ("cannot attach overload filter", ["reason"])
     ]
 
 
@@ -573,12 +579,12 @@ def test_overload_start_and_end_are_logged_once(log, lines):
         watch.look()
     begun, over = lines
     assert "overloaded delay_ms=250 turned_away=40%" in begun
-    assert "overload is over seconds=3" in over
+    assert "overload ended seconds=3" in over
     assert counted == [(OVERLOADS, 1)]
     for shedder.pressure in (0.4, *[0.0] * CALM_S):
-        assert "overload is over seconds=1" not in lines[-1]
+        assert "overload ended seconds=1" not in lines[-1]
         watch.look()
-    assert "overload is over seconds=1" in lines[-1]
+    assert "overload ended seconds=1" in lines[-1]
 
 
 def test_connections_use_tcp_keepalive_to_detect_dead_peers():
@@ -607,7 +613,9 @@ def test_stream_port_is_reusable_but_cannot_be_bound_twice():
     with open_socket(WS, Endpoint("127.0.0.1", 0)) as listener:
         assert listener.getsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR)
         endpoint = Endpoint(*listener.getsockname())
-        with pytest.raises(SocketError, match=rf"^ws {endpoint} is taken: another program"):
+        with pytest.raises(
+            SocketError, match=rf"^ws {endpoint} is already in use by another program"
+        ):
             open_socket(WS, endpoint)
 
 

@@ -79,7 +79,7 @@ def test_trial_rejects_what_start_would_and_leaves_no_files(before, tmp_path, ca
     assert said(ANSWERS) == f'{{"version":"{VERSION}"}}\n'
     assert "is never awaited" in said("async def on_request(request): request.authorize()")
     assert "self_test" in said(ANSWERS + "def self_test(): 1 / 0")
-    assert "has no process called" in said(ANSWERS, lambda kinds: kinds[1:])
+    assert "this version has no " in said(ANSWERS, lambda kinds: kinds[1:])
     assert "workers.none" in said(ANSWERS, lambda kinds: [*kinds, ChildSpec("a", "workers.none")])
 
 
@@ -113,14 +113,16 @@ def test_failed_upgrade_hands_back_service_manager_socket(before, tmp_path):
     def become(program: str, arguments: list[str], variables: dict[str, str]) -> None:
         back = upgrade_state.read(variables)
         assert (program, variables["NOTIFY_SOCKET"]) == (back.own.command.executable, manager)
-        assert back.failed.startswith(f"version {VERSION}: this version has no process called")
+        assert back.failed.startswith(f"version {VERSION}: this version has no")
         sys.exit()
 
     def take_over() -> None:
         os.execve, os.environ["NOTIFY_SOCKET"] = become, manager
         with pytest.raises(SystemExit):
             start.serve(before.config, hand(before)[1:])
-        with pytest.raises(SipherdError, match="no program to go on: this version has no process"):
+        with pytest.raises(
+            SipherdError, match="no previous version to roll back to: this version has no"
+        ):
             start.serve(before.config, hand(before, before=None)[1:])
 
     manager = str(tmp_path / "notify")
@@ -152,7 +154,7 @@ def test_plain_sources_require_opt_in(by, monkeypatch):
 
 
 @pytest.mark.parametrize(
-    ("file", "what"), [(None, "the system refuses"), ("/a.log", "/a.log cannot be used")]
+    ("file", "what"), [(None, "system error"), ("/a.log", "/a.log cannot be used")]
 )
 def test_os_error_at_startup_gives_readable_message(config, file, what):
     def refuse(*_: object) -> None:

@@ -480,7 +480,7 @@ def test_change_ring_overrun_triggers_full_comparison(storage, lines):
     storage.register("c"), storage.turn()
     assert storage.process.stores.pending == 0, "nothing waits for one that is not in use"
     storage.play(1)
-    assert sum("changes missed" in line for line in lines) == 1
+    assert sum("change ring overrun" in line for line in lines) == 1
 
 
 ROWS = (
@@ -1078,7 +1078,9 @@ def test_each_node_writes_its_cdrs_to_database_once(child, log, lines, tmp_path,
     ]
     database.transaction(lambda connection: connection.execute(text("DROP TABLE acc")))
     follow(9, "fifth")  # retried half a minute later
-    assert sum(f"call detail records wait database={url} reason=" in each for each in lines) == 1
+    assert (
+        sum(f"cannot write CDRs, will retry database={url} reason=" in each for each in lines) == 1
+    )
     database.close()
 
 
@@ -1124,7 +1126,7 @@ def test_complete_cdrs_are_written_in_batches_and_idle_costs_no_query(
     storage.turn(), records.write_bytes(whole), storage.turn(1)
     assert storage.users("acc", "callid") == {*"0123"}
     storage.fail("sipherd_accounted", 1064), storage.turn(1)
-    assert not any("records wait" in line for line in lines)
+    assert not any("cannot write CDRs" in line for line in lines)
 
 
 def test_cdr_file_is_polled_once_a_second_and_only_if_enabled(storage, records):
@@ -1605,7 +1607,7 @@ def test_acquiring_virtual_ip_reloads_rows(storage, monkeypatch, lines):
         storage.play(1)
         found.append(child.tables.location.count)
     assert found == [0, 0, 3, 3]
-    assert sum("address came address=127.0.0.2" in line for line in lines) == 1
+    assert sum("virtual IP acquired address=127.0.0.2" in line for line in lines) == 1
     monkeypatch.setattr(Config, "replicates", lambda *_: True)
     assert process.Arrivals(child, storage.process.stores)._watch is None
 

@@ -43,7 +43,7 @@ def hashes(password: bytes, realm: bytes = b"example.com") -> list[str]:
 
 
 def test_password_change_by_other_tool_clears_old_hashes(url: str) -> None:
-    assert "trigger sipherd_one_password made" in setup.create(url)
+    assert "trigger sipherd_one_password created" in setup.create(url)
     assert setup.create(url) == setup.upgrade(url) == setup.check(url) == []
     add_user(url, "bob", "example.com", "example.com", "first")
     assert row(url) == [*hashes(b"first"), ""]
@@ -80,7 +80,7 @@ def test_schema_of_other_version_is_reported_only_if_unusable(url: str) -> None:
     change(url, "ALTER TABLE domain DROP accept_subdomain")  # OpenSIPS 3.5 still uses this table
     for table, number in (("domain", 3), ("uri", 99)):
         change(url, f"UPDATE version SET table_version = {number} WHERE table_name = '{table}'")
-    assert setup.upgrade(url) == ["trigger sipherd_one_password made"]
+    assert setup.upgrade(url) == ["trigger sipherd_one_password created"]
     assert setup.check(url) == ["table uri has version 99, not 2"]
     change(url, "DROP TABLE uri"), change(url, "DROP TABLE version")
     missing = ("table uri", "column domain.accept_subdomain", "table version")
@@ -105,12 +105,12 @@ def test_records_are_listed_in_order_and_named_by_their_whole_key(url: str) -> N
     lines = setup.listing(url, ["uri"])
     assert lines == sorted(lines)
     here, there = setup.read_listing(lines), setup.read_listing(lines[1:])
-    assert setup.differences(here, there) == ["uri u example.com 36: only here"]
+    assert setup.differences(here, there) == ["uri u example.com 36: only on this node"]
 
 
 def test_trigger_is_not_created_when_column_is_missing(url: str) -> None:
     change(url, "CREATE TABLE subscriber (id, password, ha1, ha1_sha256, ha1_sha512t256)")
-    assert "not made, for subscriber lacks ha1b" in setup.create(url)[-1]
+    assert "not created, because subscriber lacks ha1b" in setup.create(url)[-1]
 
 
 def test_check_ignores_custom_columns_and_reports_short_ones(url: str) -> None:
@@ -118,7 +118,7 @@ def test_check_ignores_custom_columns_and_reports_short_ones(url: str) -> None:
     with create_engine(url).connect() as connection:
         connection.dialect.name = "mysql"  # MySQL enforces declared column sizes
         (words,) = (each for each in setup._faults(connection) if not each.endswith("missing"))
-    assert words == "column uri.username has room for 9 characters, not for 64"
+    assert words == "column uri.username holds 9 characters but needs 64"
 
 
 def test_subscriber_table_of_older_version_works_and_can_be_upgraded(url: str) -> None:
@@ -127,9 +127,9 @@ def test_subscriber_table_of_older_version_works_and_can_be_upgraded(url: str) -
     assert row(url, "ha1") == hashes(b"first")[:1]
     assert "column subscriber.ha1_sha256 is missing" in setup.check(url)
     assert not any("ha1b" in fault for fault in setup.check(url))
-    assert setup.create(url)[-1].endswith("lacks ha1_sha256: `sipherd db upgrade` makes both")
+    assert setup.create(url)[-1].endswith("lacks ha1_sha256: `sipherd db upgrade` adds both")
     change(url, "UPDATE subscriber SET ha1 = 'new'")  # no trigger blocks this
-    done = {"column subscriber.ha1b added", "trigger sipherd_one_password made"}
+    done = {"column subscriber.ha1b added", "trigger sipherd_one_password created"}
     assert done <= {*setup.upgrade(url)}
     assert setup.check(url) == []
 
@@ -153,7 +153,7 @@ def test_invalid_usernames_and_password_lengths_are_rejected(url: str) -> None:
     setup.create(url)
     odd = ('a"b', "a\\b", "a b", "a\x7fb", "a@b c", "a@b\x7fc")
     for user in ("", "@example.com", "a@", *odd, "ü" * (AOR_BYTES // 2 + 1)):
-        with pytest.raises(SipherdError, match=r"is no user|no phone could send"):
+        with pytest.raises(SipherdError, match=r"is not a valid user|is not allowed in a SIP user"):
             parse_user(user, ("example.com",))
     assert parse_user("a" * AOR_BYTES, ("example.com",)) == ("a" * AOR_BYTES, "example.com")
     for length in (0, 1, PASSWORD_BYTES, PASSWORD_BYTES + 1):
@@ -216,7 +216,9 @@ def test_username_differing_only_in_case_is_not_confused(url: str) -> None:
     columns = "id INTEGER PRIMARY KEY, username COLLATE NOCASE, domain, password, ha1"
     change(url, f"CREATE TABLE subscriber ({columns})")
     add_user(url, "bob", "example.com", "example.com", "first")
-    with pytest.raises(SipherdError, match=r"cannot tell Bob@example\.com from bob@example\.com"):
+    with pytest.raises(
+        SipherdError, match=r"cannot distinguish Bob@example\.com from bob@example\.com"
+    ):
         add_user(url, "Bob", "example.com", "example.com", "second")
     assert not remove_user(url, "Bob", "example.com")
     assert row(url, "username, ha1") == ["bob", hashes(b"first")[0]]

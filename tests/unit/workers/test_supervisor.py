@@ -172,9 +172,12 @@ def once(world: World, holder: Any, name: str, error: Exception, times: int = 1)
     ("error", "said"),
     [
         (OSError(24, ""), "cannot fork {'what': 'worker 2', 'reason': 'Too many open files'}"),
-        (MemoryError(), "cannot fork {'what': 'worker 2', 'reason': 'no memory'}"),
-        (SystemError("x"), "cannot fork {'what': 'worker 2', 'reason': 'no memory, or: x'}"),
-        (ValueError("?"), "supervisor goes on {'error': \"ValueError('?')\""),
+        (MemoryError(), "cannot fork {'what': 'worker 2', 'reason': 'out of memory'}"),
+        (
+            SystemError("x"),
+            "cannot fork {'what': 'worker 2', 'reason': 'possibly out of memory: x'}",
+        ),
+        (ValueError("?"), "supervisor recovered from error {'error': \"ValueError('?')\""),
     ],
 )
 def test_fork_is_retried_after_any_error(world, error, said):
@@ -199,7 +202,9 @@ def test_signal_is_handled_in_next_iteration_after_memory_error(world):
     world.machine.script = [world.all_up, term, *nothing, world.all_end]
     assert world.supervisor.run() == 0
     assert world.property.closed == [True]
-    assert sum(line.startswith("supervisor goes on") for line in world.property.said) == 3
+    assert (
+        sum(line.startswith("supervisor recovered from error") for line in world.property.said) == 3
+    )
 
 
 @pytest.mark.parametrize("name", ["release", "counters"])
@@ -245,7 +250,7 @@ def test_event_that_always_fails_is_dropped_without_blocking_others(world):
     said: list[str] = []
     assert world.run(hang_up, *rest, end, *rest, lambda: said.extend(world.property.said)) == 0
     assert world.machine.forks == 3
-    failed = [line for line in said if line.startswith("supervisor goes on")]
+    failed = [line for line in said if line.startswith("supervisor recovered from error")]
     assert len(failed) == 2 * (FAULTS_BORNE + 1), "each has had all its tries"
 
 
@@ -280,7 +285,7 @@ def test_hang_timer_restarts_when_slow_child_becomes_ready(world):
 def test_error_closing_tables_does_not_prevent_exit(world):
     once(world, world.property.tables, "close", MemoryError())
     assert world.run() == 0
-    assert any(line.startswith("supervisor goes on") for line in world.property.said)
+    assert any(line.startswith("supervisor recovered from error") for line in world.property.said)
 
 
 @pytest.mark.parametrize(

@@ -127,7 +127,7 @@ def test_capacity_is_kept_if_records_do_not_fit_smaller_table(config, log, lines
             tables.location.commit(b"u%d@x" % number, 0, large, 99, 2)
         assert (tables.location.capacity, tables.location.count) == (30_000, 500)
         tables.close(clean=True)
-    assert sum("capacity kept" in line and "want=500" in line for line in lines) == 1
+    assert sum("table not resized" in line and "want=500" in line for line in lines) == 1
     assert not (tmp_path / "location.table.new").exists()
 
 
@@ -250,7 +250,7 @@ def test_upgrade_inherits_each_file_and_creates_missing_ones(config, log, tmp_pa
         assert {*fds} == {path.name for path in tmp_path.iterdir()} >= {"processes-3.table"}
     assert (tables.inbox(1).take(), tables.kept[1].has(7)) == (b"late", True)
     assert (tables.scripts["notes"].read(b"key"), tables.inboxes[2]) == (b"record", None)
-    with pytest.raises(ShmError, match="else than location: stop the server and start it"):
+    with pytest.raises(ShmError, match="is not a location file: restart the server instead"):
         inherit_tables({"location.table": fds["shards.table"]}, Opening(tmp_path, config, log))
 
 
@@ -302,7 +302,7 @@ def test_profiles_are_rebuilt_from_dialogs_at_start(config, log, lines):
     assert sorted(again.profiles.list_dialogs(b"all\0")) == sorted(
         again.dialogs.hash_of(b"call%d\0a" % number) for number in (0, 1)
     )
-    assert sum("profiles filled members=4" in line for line in lines) == 1
+    assert sum("dialog profiles rebuilt members=4" in line for line in lines) == 1
     again.close(clean=True)
 
 
@@ -410,7 +410,7 @@ def test_runtime_directory_is_locked_exclusively(tmp_path, monkeypatch):
         assert owner_of(tmp_path) == 0, "that one is gone"
     held = lock_folder(tmp_path)
     assert owner_of(tmp_path) == os.getpid()
-    with pytest.raises(ShmError, match=f"in use by another sipherd \\(process {os.getpid()}\\)"):
+    with pytest.raises(ShmError, match=f"in use by another sipherd \\(PID {os.getpid()}\\)"):
         lock_folder(tmp_path)
     os.ftruncate(held, 0)
     assert owner_of(tmp_path) == 0, "it is about to write its number"
@@ -438,7 +438,7 @@ def test_runtime_directory_is_created_private(tmp_path):
 
 def test_uncreatable_runtime_directory_gives_readable_error(tmp_path):
     (tmp_path / "file").touch()
-    with pytest.raises(ShmError, match=r"file/var cannot be written to: Not a directory\."):
+    with pytest.raises(ShmError, match=r"file/var is not writable: Not a directory\."):
         prepare_folder(tmp_path / "file" / "var")
     assert owner_of(tmp_path / "file") == 0
 
@@ -469,7 +469,7 @@ def test_node_secret_is_generated_stored_and_replaced_if_corrupt(config, tmp_pat
 
 def test_full_disk_error_names_directory(tmp_path):
     (tmp_path / ".writable").symlink_to("/dev/full")
-    with pytest.raises(ShmError, match=f"^{tmp_path} cannot be written to: No space left"):
+    with pytest.raises(ShmError, match=f"^{tmp_path} is not writable: No space left"):
         prepare_folder(tmp_path)
     prepare_folder(tmp_path)
     assert not list(tmp_path.iterdir())

@@ -130,8 +130,8 @@ def test_tag_is_activated_and_released_with_its_address(trio, log, lines, kernel
     assert node.tick()
     assert not node.acts
     assert trio.clusters[ME].tags.get("vip").holder == 0
-    told = [line.partition("address ")[2].strip() for line in lines]
-    assert told == [f"{what} address={VIP} tag=vip" for what in ("came", "left")]
+    told = [line.partition("virtual IP ")[2].strip() for line in lines]
+    assert told == [f"{what} address={VIP} tag=vip" for what in ("acquired", "lost")]
     assert [line.split()[1] for line in lines] == ["notice", "warning"]
 
 
@@ -215,7 +215,7 @@ def test_a_node_that_stops_hands_its_tags_over(says_so, address, takes_part, log
             node.tick()
             assert not (address and node.acts)
     is_left = says_so and not address  # a killed node either comes back or loses its address
-    assert sum("tag inherited tag=vip node=1" in line for line in lines) == is_left
+    assert sum("sharing tag taken over tag=vip node=1" in line for line in lines) == is_left
     assert (nodes[2].acts, nodes[3].acts) == (
         is_left and takes_part,
         is_left and not takes_part,  # node 2 was disabled for maintenance
@@ -281,7 +281,7 @@ def test_tag_is_released_even_while_node_list_is_unknown(trio, log, lines, kerne
     epoch = node.page.epoch(b"vip")
     node.tick(), node.tick()
     assert (node.acts, node.page.epoch(b"vip")) == (False, epoch)
-    assert sum(f"address left address={VIP} tag=vip" in line for line in lines) == 1
+    assert sum(f"virtual IP lost address={VIP} tag=vip" in line for line in lines) == 1
     node.clusters[1] = trio.clusters[ME]
     node.tick()
     assert not node.acts
@@ -429,4 +429,4 @@ def test_tag_watch_keeps_running_without_netlink(trio, log, lines, monkeypatch):
     node = Node(ME, trio, log, str(VIP))
     assert node.watch.fd == -1
     assert not node.tick()
-    assert 'addresses cannot be watched reason="[Errno 97]' in lines[-1]
+    assert 'cannot monitor local addresses reason="[Errno 97]' in lines[-1]

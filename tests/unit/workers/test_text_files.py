@@ -83,7 +83,7 @@ def test_policy_is_read_in_any_encoding(tmp_path, encoding):
 
 def test_binary_policy_file_is_rejected(tmp_path):
     (script := tmp_path / "routing.py").write_bytes(b"a\0b\0c")
-    with pytest.raises(ConfigError, match=r"routing.py:1: the routing script is no valid Python"):
+    with pytest.raises(ConfigError, match=r"routing.py:1: the routing script is not valid Python"):
         load_policy(script)
 
 

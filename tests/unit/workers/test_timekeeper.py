@@ -185,7 +185,7 @@ def test_each_exceeded_limit_has_its_log_line(child, lines):
         counters.INBOX_FULL: "inbox full lost=2",
         counters.RECEIVE_DROPS: "receive queue full lost=3",
         counters.CORRUPT_RECORDS: "record unreadable times=4",
-        counters.REMOVALS_FORGOTTEN: "removals forgotten records=5 capacity=1000",
+        counters.REMOVALS_FORGOTTEN: "tombstones dropped early records=5 capacity=1000",
         counters.PIPES_FULL: "pipe table full refused=6",
     }
     for times, column in enumerate(said, 1):

@@ -173,7 +173,7 @@ def test_traces_begin_and_end(child, lines, where):
             assert decode(child.tables.traces.read()) == found[1:]
             successor.tracer.turn(0.0, 2_000_000)
         assert decode(child.tables.traces.read()) == []
-    assert "its time is over" in lines[-1]
+    assert "time limit reached" in lines[-1]
 
 
 @pytest.mark.parametrize(
@@ -256,7 +256,10 @@ def test_unavailable_message_file_is_retried(child, lines, is_held, kept, told):
         memory.keep(PHONE.sockaddr, SERVER.sockaddr, MOMENT_NS // 1_000, BYE)
         found.append(memory._file is not None)
         before.close()
-    assert (found, sum(f'not kept reason="{path}' in line for line in lines)) == (kept, told)
+    assert (
+        found,
+        sum(f'cannot store traced messages reason="{path}' in line for line in lines),
+    ) == (kept, told)
 
 
 def test_reload_changes_collector_of_configured_trace(child):
@@ -332,7 +335,7 @@ def test_copy_goes_to_matching_traces_and_expires(child, lines):
     with socket.create_server(("127.0.0.1", 0)) as listener, World(child) as world:
         there = f"tcp:127.0.0.1:{listener.getsockname()[1]}"
         world.begin("one", PAGE), world.begin("two", there)
-        assert f"trace began name=two collector={there}" in lines[-1]
+        assert f"trace started name=two collector={there}" in lines[-1]
         for bit in (1, 3):
             child.tables.traced.push(1 << bit, way, 1_000_000_000_000, BYE)
         with listener.accept()[0] as two:
@@ -340,7 +343,7 @@ def test_copy_goes_to_matching_traces_and_expires(child, lines):
             with World(child):  # a restarted tracer does not have this connection
                 assert [each.name for each in decode(child.tables.traces.read())] == ["one"]
             world.order(b'{"end":"two"}')
-            assert 'trace ended name=two reason="asked to"' in lines[-1]
+            assert 'trace ended name=two reason="stopped by command"' in lines[-1]
             assert (two.recv(9), child.tables.slots.total(TRACED)) == (b"", 1)
         for wall_ms, kept in ((1_100_000, 1), (9_000_000_000, 0)):
             wait_ms = world.tracer.turn(time.monotonic() + wall_ms, wall_ms)
@@ -420,10 +423,14 @@ def test_slow_collector_gets_remaining_data_and_may_then_disconnect():
                 left -= len(there.recv(left)) if is_readable(there, 5) else 0
         assert is_readable(collector.sock, 20_000)
         collector.attend(0.2)
-        assert (left, collector.lost, collector.ended) == (0, 1, "it has hung up")
+        assert (left, collector.lost, collector.ended) == (
+            0,
+            1,
+            "the collector closed the connection",
+        )
 
 
-@pytest.mark.parametrize(("ends_at", "ended"), [(0, ""), (9, "nobody listens there")])
+@pytest.mark.parametrize(("ends_at", "ended"), [(0, ""), (9, "the collector is not listening")])
 def test_only_requested_trace_ends_when_collector_is_not_listening(ends_at, ended):
     """The configured collector may come back."""
     collector = collector_of(Trace(1, "x", f"udp:127.0.0.1:{free_port()}", ends_at=ends_at), 0.0)
@@ -465,7 +472,7 @@ def test_requested_trace_allows_five_seconds_for_collector_to_listen():
             panel.send(b"it may speak"), asker.attend(5.2)
             assert not asker.ended
         asker.attend(5.3)
-        assert asker.ended == "it has hung up"
+        assert asker.ended == "the collector closed the connection"
 
 
 def test_trace_without_listener_ends_after_five_seconds(child, lines):

@@ -242,7 +242,7 @@ def test_lists_are_applied_in_iteration_in_which_they_arrive():
 def test_replacement_worker_waits_only_briefly_for_lists(monkeypatch):
     monkeypatch.setattr("workers.udp.process.TAKE_OVER_SECONDS", 0.01)
     said = learnt(list, (Lists(), Lists()), beaten_at=5.0)
-    assert said == ([], ["serving without all that the database has"])
+    assert said == ([], ["serving before the database is fully loaded"])
     monkeypatch.setattr("workers.udp.process.TAKE_OVER_SECONDS", -1.0)
     assert learnt(list, (Lists(), Lists()), orders=(None, WorkerCommand.LEAVE)) == ([], [])
 

@@ -84,11 +84,11 @@ def test_unknown_fields_of_other_version_are_ignored():
 @pytest.mark.parametrize(
     ("change", "said"),
     [
-        (lambda: {"form": 2}, "stop the server and start it"),
-        (lambda: {"family": 99}, "in another way"),
-        (lambda: {"counters": ("core:x", *counters.NAMES)}, "counts other things"),
-        (lambda: {"counters": counters.NAMES[1::-1]}, "in another order"),
-        (lambda: {"lock": os.eventfd(0)}, "should be / and"),
+        (lambda: {"form": 2}, "restart the server instead"),
+        (lambda: {"family": 99}, "different inter-process protocol"),
+        (lambda: {"counters": ("core:x", *counters.NAMES)}, "incompatible counters"),
+        (lambda: {"counters": counters.NAMES[1::-1]}, "incompatible counters"),
+        (lambda: {"lock": os.eventfd(0)}, "should be / but"),
         (lambda: {"events": {"a": (), "readers": os.pipe()}}, "should be anon"),
         (
             lambda: {"pipes": {"a": os.pipe(), "b": (os.eventfd(0), os.eventfd(0))}},
@@ -97,8 +97,8 @@ def test_unknown_fields_of_other_version_are_ignored():
         (lambda: {"sockets": {"127.0.0.1:1": (shared_bytes(1),)}}, "should be socket"),
         (lambda: {"children": (place(1, stop_fd=shared_bytes(1)),)}, "should be anon"),
         (lambda: {"streams": {"16": shared_bytes(1)}}, "should be socket"),
-        (lambda: {"own": previous(2**30)}, "should be / and is closed"),
-        (lambda: {"files": dict.fromkeys("ab", shared_bytes(1))}, "the same descriptor"),
+        (lambda: {"own": previous(2**30)}, "should be / but is closed"),
+        (lambda: {"files": dict.fromkeys("ab", shared_bytes(1))}, "a file descriptor twice"),
     ],
 )
 def test_incompatible_state_is_rejected(change, said):
@@ -122,7 +122,7 @@ def test_unreadable_state_is_rejected(environment):
 def test_state_is_valid_for_one_process_only():
     mine = {VARIABLE: str(upgrade_state.write(form()))}
     assert upgrade_state.read(mine).pid == os.getpid()
-    with pytest.raises(SipherdError, match="another process's"):
+    with pytest.raises(SipherdError, match="belongs to another process"):
         upgrade_state.read({**mine, TRIAL: "1"})
     parents = {VARIABLE: str(upgrade_state.write(form(pid=os.getppid()))), TRIAL: "1"}
     assert upgrade_state.read(parents).pid == os.getppid()
@@ -252,10 +252,10 @@ def test_a_trial_says_its_version():
     ("lines", "exit", "words"),
     [
         (["Traceback", "SyntaxError: bad"], Exit(1, 1), "SyntaxError: bad (exit status 1"),
-        ([], Exit(1, None, 9), "it said nothing (killed by SIGKILL)"),
-        (["all is well"], Exit(1, 0), "does not know how to take over"),
-        (["7"], Exit(1, 0), "does not know how to take over"),
-        (["{}"], Exit(1, 0), "does not know how to take over"),
+        ([], Exit(1, None, 9), "no output (killed by SIGKILL)"),
+        (["all is well"], Exit(1, 0), "does not support in-place upgrades"),
+        (["7"], Exit(1, 0), "does not support in-place upgrades"),
+        (["{}"], Exit(1, 0), "does not support in-place upgrades"),
         (["x" * 999 + ": its end"], Exit(1, 1), "x: its end (exit status 1"),
     ],
 )
@@ -280,10 +280,12 @@ def test_settings_are_compared_where_both_versions_know_them():
     old["node"]["new"] = old["cluster"]["further"][0]["new"] = 1
     assert moved(old, config) == []
     old["node"]["id"] = 7
-    assert moved(old, config)[0].startswith("[node] id cannot change while the server runs")
+    assert moved(old, config)[0].startswith(
+        "[node] id cannot be changed while the server is running"
+    )
     one, two = ({"listen": {"tcp": ["127.0.0.1", "127.0.0.2"][:n]}} for n in (1, 2))
     [said] = moved(fixed(Config.model_validate(one)), Config.model_validate(two))
-    assert said.startswith("[listen] tcp cannot change")
+    assert said.startswith("[listen] tcp cannot be changed")
 
 
 def test_changing_policy_tables_requires_restart():
@@ -300,7 +302,7 @@ def test_changing_policy_tables_requires_restart():
 )
 def test_nested_setting_is_compared(values):
     [said] = moved(fixed(of_two_clusters()), of_two_clusters(**values))
-    assert said.startswith("[cluster] further cannot change")
+    assert said.startswith("[cluster] further cannot be changed")
 
 
 def test_enabling_wrong_password_bans_alone_requires_restart():
@@ -308,7 +310,7 @@ def test_enabling_wrong_password_bans_alone_requires_restart():
         return Config.model_validate({"flood": settings})
 
     off, few, many = flood(), flood(wrong_passwords=1), flood(wrong_passwords=50)
-    assert moved(fixed(off), few)[0].startswith("[flood] wrong_passwords cannot change while")
+    assert moved(fixed(off), few)[0].startswith("[flood] wrong_passwords cannot be changed while")
     assert moved(fixed(few), many) == []
     assert moved(fixed(flood(enabled=True)), flood(enabled=True, wrong_passwords=20)) == []
 
@@ -337,5 +339,5 @@ def test_new_process_roles_get_rows_after_inherited_ones():
         [16],
         (Endpoint("127.0.0.1", 5060),),
     )
-    with pytest.raises(SipherdError, match="this version has no process called storage"):
+    with pytest.raises(SipherdError, match="this version has no storage"):
         adopt_family(form(children=kept), specs[:-1])

@@ -102,7 +102,7 @@ def test_one_rejected_event_does_not_block_others(child, outbox, receiver, send,
     # the batch size grows again
     assert [count for _, _, count in receiver.asked[-4:]] == [2, 4, 8, 4]
     assert (counted(child, WEBHOOK_EVENTS), counted(child, WEBHOOK_DROPPED)) == (59, 1)
-    assert any(f"event refused by the webhook id={41:032x} code={status}" in each for each in lines)
+    assert any(f"webhook rejected event id={41:032x} code={status}" in each for each in lines)
 
 
 def test_many_rejected_events_in_a_row_do_not_block_others(child, outbox, receiver, send):
@@ -169,8 +169,10 @@ def test_backoff_is_reset_when_server_recovers(child, outbox, receiver, send, li
     assert [send(turns).pause_s for turns in (1, 2, 3, 4)] == [1, 2, 4, 0]
     assert counted(child, WEBHOOK_FAILURES) == 9
     assert counted(child, WEBHOOK_WAITING) == 40, "at the last look"
-    assert "webhook answers again waiting=24" in lines[-1]
-    assert sum("webhook fails code=503" in line for line in lines) == 4, "each sender says it once"
+    assert "webhook recovered waiting=24" in lines[-1]
+    assert sum("webhook delivery failed code=503" in line for line in lines) == 4, (
+        "each sender says it once"
+    )
 
 
 def until_it_rests(sender: Webhook, monkeypatch: pytest.MonkeyPatch) -> Awaitable[None]:
@@ -197,7 +199,7 @@ def test_unreachable_or_unresponsive_server_causes_backoff(
         child.config = child.config.model_copy(update={"webhook": settings})
         asyncio.run(until_it_rests(Webhook(child), monkeypatch))
     assert counted(child, WEBHOOK_FAILURES) == 1
-    assert 'webhook fails code="no answer"' in lines[-1]
+    assert 'webhook delivery failed code="no answer"' in lines[-1]
 
 
 def test_consecutive_batches_are_signed_as_documented(child, outbox, monkeypatch):
@@ -228,7 +230,7 @@ def test_consecutive_batches_are_signed_as_documented(child, outbox, monkeypatch
 def test_outbox_file_being_created_is_waited_for(child, monkeypatch, lines):
     (child.config.node.runtime_dir / WEBHOOK).write_bytes(bytes(8_192))
     asyncio.run(until_it_rests(Webhook(child), monkeypatch))
-    assert "events cannot be read" in lines[-1]
+    assert "cannot read webhook queue" in lines[-1]
 
 
 def test_events_lost_to_full_outbox_are_counted(child, outbox, receiver, send, lines):
@@ -239,9 +241,7 @@ def test_events_lost_to_full_outbox_are_counted(child, outbox, receiver, send, l
     send(3)
     assert receiver.taken == waiting[:32]
     assert counted(child, WEBHOOK_DROPPED) == 9_000 - len(waiting)
-    assert any(
-        f"events lost for the webhook events={9_000 - len(waiting)}" in each for each in lines
-    )
+    assert any(f"webhook events lost events={9_000 - len(waiting)}" in each for each in lines)
 
 
 def test_batch_size_is_limited_in_bytes(child):

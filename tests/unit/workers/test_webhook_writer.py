@@ -91,7 +91,7 @@ def test_events_wait_limited_time_for_outbox_file(child, keeper, lines, failures
     before.webhook.outbox.close()
     keeper.tick(AGAIN_S * failures, NOW_MS)
     assert [each["type"] for each in told(keeper)] == types
-    assert sum("no events for the webhook reason=" in line for line in lines) == failures
+    assert sum("cannot queue webhook events reason=" in line for line in lines) == failures
 
 
 def test_unavailable_history_delays_webhook_for_at_most_a_minute(child, keeper):

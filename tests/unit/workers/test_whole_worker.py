@@ -261,7 +261,7 @@ def test_closed_nameserver_port_fails_lookup_at_once(child):
         for _ in range(2):  # tries
             for fd, events in [] if found else worker.poller.poll(20):
                 worker.hear(fd, events)
-        assert [each.failure for each in found] == ["DNS does not answer"]
+        assert [each.failure for each in found] == ["DNS timeout"]
         assert worker.poller.poll(0) == []
 
 

@@ -139,7 +139,7 @@ class Commands(CommandGroup):
         from difflib import get_close_matches  # imported lazily to keep startup fast
 
         if name in ELSEWHERE:
-            return f"That is done by `{ELSEWHERE[name]}`."
+            return f"Use `{ELSEWHERE[name]}` instead."
         words = name.replace(".", ":")
         found = self._find(words)
         names = [found.__name__] if found else []
@@ -149,7 +149,7 @@ class Commands(CommandGroup):
     @at_once
     @command
     def which(self, command: str = "") -> list[Any]:
-        """List the commands by all their names, or the parameters of one."""
+        """List all command names, including aliases, or the parameters of one command."""
         if not command:
             return sorted({*self._commands, *map(named_anew, self._commands)})
         method = self._find(command)
@@ -160,7 +160,9 @@ class Commands(CommandGroup):
     @at_once
     @command
     def help(self, mi_cmd: str = "") -> dict[str, str]:
-        """Say what a command does and takes, what all do, or what the `statistics` mean."""
+        """Describe all commands, or one command and its parameters. `help statistics` describes the
+        statistics.
+        """
         return explain(mi_cmd)
 
 

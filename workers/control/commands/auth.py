@@ -33,7 +33,7 @@ class Access(CommandGroup):
 
     @command
     def auth_cache(self) -> dict[str, Any]:
-        """Count the cached answers of the database, and the nonces in use."""
+        """Show the number of cached user lookups and of nonces in use."""
         tables = self._tables()
         counts = {f"{name}": 0 for name in KINDS.values()}
         absent = 0
@@ -55,7 +55,7 @@ class Access(CommandGroup):
     @at_once
     @command
     def auth_show(self, user: str, realm: str) -> dict[str, Any]:
-        """Show what is cached of a user, without password and hashes."""
+        """Show the cache entry of a user, without the password and hashes."""
         answers = [self._answers().look(key) for key in kept_under(self._child.config, user, realm)]
         answer = next((each for each in answers if each.state == FOUND), answers[0])
         if answer.state not in (FOUND, ABSENT):
@@ -95,12 +95,12 @@ class Access(CommandGroup):
 
     @command
     def domain_reload(self) -> str:
-        """Read the table `domain` anew; workers have it a second after the OK."""
+        """Reload the `domain` table. Workers apply it within a second of the OK."""
         return self._reload(DOMAINS)
 
     @command
     def domain_dump(self) -> dict[str, Any]:
-        """List the domains of the table `domain`."""
+        """List the domains in the `domain` table."""
         return {
             "Domains": [
                 {
@@ -116,29 +116,29 @@ class Access(CommandGroup):
 
     @command
     def address_reload(self) -> str:
-        """Read the table `address` anew; workers have it a second after the OK."""
+        """Reload the `address` table. Workers apply it within a second of the OK."""
         return self._reload(ADDRESSES)
 
     @command
     def address_dump(self) -> dict[str, Any]:
-        """List the single addresses of the table `address`."""
+        """List the host addresses in the `address` table."""
         return self._partition(whole=True)
 
     @command
     def subnet_dump(self) -> dict[str, Any]:
-        """List the networks of the table `address`."""
+        """List the subnets in the `address` table."""
         return self._partition(whole=False)
 
     # Dialplan
 
     @command
     def dp_reload(self) -> str:
-        """Read the table `dialplan` anew; workers have it a second after the OK."""
+        """Reload the `dialplan` table. Workers apply it within a second of the OK."""
         return self._reload(DIALPLAN)
 
     @command
     def dp_translate(self, dpid: int, input: str) -> dict[str, str]:
-        """Show what the rules of a plan make of a number."""
+        """Translate the number `input` with the rules of dial plan `dpid`."""
         rules = Dialplan()
         rules.replace(self._rows(DIALPLAN))
         found = rules.translate(input, dpid)
@@ -165,7 +165,10 @@ class Access(CommandGroup):
 
         answer = self._await(published, self._child.config.storage.wait_seconds + GRACE_S)
         if answer is None:
-            raise CommandError(UNAVAILABLE, "No rows have come, the old ones are kept: see the log")
+            raise CommandError(
+                UNAVAILABLE,
+                "The table was not reloaded, so the old rows remain in use: see the log",
+            )
         return answer
 
     def _rows(self, number: int) -> list[list[bytes | None]]:
@@ -174,12 +177,12 @@ class Access(CommandGroup):
             found = page.read(place)
             if found is not None:
                 return found[1]
-        raise CommandError(UNAVAILABLE, "The list is being replaced: try again")
+        raise CommandError(UNAVAILABLE, "The list is being reloaded: try again")
 
     def _tables(self) -> AccessTables:
         tables = self._child.tables.access
         if tables is None:
-            raise CommandError(UNAVAILABLE, "No database is in use: name one in [storage] urls")
+            raise CommandError(UNAVAILABLE, "No database is in use: set [storage] urls")
         return tables
 
     def _answers(self) -> AnswerCache:

@@ -76,10 +76,11 @@ class Bridges(TrackedCalls):
     def b2b_bridge(
         self, dialog_id: str, new_uri: str, flag: int | None = None, prov_media_uri: str = ""
     ) -> str:
-        """Connect the caller of a call with somebody new, or with flag=1 the callee.
+        """Transfer the caller of a call, or with flag=1 the callee, to `new_uri`.
 
-        Both talk on until the new party has answered; then the other one gets a BYE. With
-        prov_media_uri who stays waits there instead.
+        The call continues until the transfer target answers; then the replaced party gets a BYE.
+        With prov_media_uri, the transferee is connected to that media server while the target
+        rings.
         """
         target = callable_uri(new_uri)
         if flag not in (None, 0, 1):
@@ -88,9 +89,9 @@ class Bridges(TrackedCalls):
         dialog = self._session(dialog_id)
         sides = self._sides(dialog)
         if not sides:
-            raise CommandError(BUSY, "Nobody talks in this call yet")
+            raise CommandError(BUSY, "The call is not established yet")
         if any(side.record.plan for side in sides):
-            raise CommandError(BUSY, "A side of this call is being moved")
+            raise CommandError(BUSY, "A transfer of this call is already in progress")
         leaver = sides[0 if flag else 1]
         if flag is None and ";" in dialog_id and sides[0].end.key != sides[1].end.key:
             leaver = next(side for side in sides if side.end.key == dialog.key)
@@ -101,10 +102,10 @@ class Bridges(TrackedCalls):
     def b2b_trigger_scenario(
         self, scenario_id: str, entity1: str, entity2: str, context: list[str] | None = None
     ) -> str:
-        """Call somebody, and connect him with somebody else: each an id, a URI, and a name to show.
+        """Call `entity1` and connect it to `entity2` (click-to-dial).
 
-        For example: call alice,sip:alice@example.com bob,sip:bob@example.com. `context` has
-        variables for the call, as name=value.
+        Each entity is ID,URI or ID,URI,DISPLAY-NAME, for example: call alice,sip:alice@example.com
+        bob,sip:bob@example.com. `context` sets dialog variables, as name=value.
         """
         first, second = party("entity1", entity1), party("entity2", entity2)
         variables = {b"scenario": scenario_id.encode()}
@@ -118,9 +119,10 @@ class Bridges(TrackedCalls):
 
     @command
     def b2b_list(self) -> dict[str, Any]:
-        """List the calls that are joined, a side of which is being moved, or that are two to us.
+        """List the B2BUA sessions: bridged calls, calls being transferred, and `stand_between`
+        calls.
 
-        The last are those of `stand_between`, OpenSIPS' "top hiding".
+        `stand_between` corresponds to OpenSIPS' "top hiding" scenario.
         """
         sessions: dict[bytes, dict[str, Any]] = {}
         for dialog in self._all():
@@ -135,7 +137,7 @@ class Bridges(TrackedCalls):
 
     @command
     def b2b_terminate_call(self, key: str) -> str:
-        """End a call, and the one that it is joined with: BYE to everybody."""
+        """End a call and the call that is bridged to it by sending BYE on all legs."""
         self._end(self._session(key), b"")
         return "OK"
 
@@ -190,7 +192,7 @@ class Bridges(TrackedCalls):
             return True
 
         if dialog is None or not dialog.is_live or not dialog.change(want):
-            raise CommandError(BUSY, "This call is ending, or a side of it is being moved")
+            raise CommandError(BUSY, "The call is ending, or a transfer is already in progress")
         send_to_owner(self._child, dialog.call_id, InternalMessage.DIALOG, dialog.key)
 
     def _start(self, first: Party, second: Party, variables: dict[bytes, bytes]) -> None:
@@ -199,7 +201,9 @@ class Bridges(TrackedCalls):
         asks = self._child.config.dialog.renegotiate
         dialog = begin_call(self._tracker(), first, second, variables, chances, asks)
         if dialog is None:
-            raise CommandError(NOT_YET, "There is no room for the call, or for its variables")
+            raise CommandError(
+                NOT_YET, "The dialog table is full, or the context variables are too large"
+            )
         send_to_owner(self._child, dialog.call_id, InternalMessage.DIALOG, dialog.key)
 
 
@@ -275,7 +279,7 @@ def callable_uri(said: str) -> bytes:
     except BadMessage:
         uri = None
     if uri is None or not uri.is_sip or uri.headers or uri.param(b"method"):
-        advice = "It is written as sip:NUMBER@DOMAIN."
+        advice = "Use the form sip:NUMBER@DOMAIN."
         raise CommandError(NOT_FOUND, "Invalid uri for the new destination", advice)
     return uri.raw
 

@@ -23,8 +23,8 @@ from workers.runtime.internal_messages import InternalMessage
 PATIENCE_S: Final = 8.0
 # below this the clusterer may just be slow; above it, it is hung and gets replaced
 STALE_S: Final = 10.0
-NO_CLUSTER: Final = "This node is in no cluster: give [cluster] a bind and peers"
-SILENT: Final = "The clusterer does not answer"
+NO_CLUSTER: Final = "This node is not in a cluster: set [cluster] bind and peers"
+SILENT: Final = "The clusterer process is not responding"
 
 
 class Clusters(CommandGroup):
@@ -38,7 +38,7 @@ class Clusters(CommandGroup):
     @at_once
     @command
     def cluster_status(self, cluster_id: int = 0) -> dict[str, Any]:
-        """Say whether this node is synced and why, and how far it and its peers are behind."""
+        """Show whether this node is synchronised, why, and each peer's replication lag."""
         known = self._known()
         shown = [each["status"] for each in known["clusters"]]
         if cluster_id:
@@ -50,64 +50,64 @@ class Clusters(CommandGroup):
     @at_once
     @command
     def clusterer_list(self) -> dict[str, Any]:
-        """List the other nodes of each cluster, and the way to each."""
+        """List the other nodes of each cluster with their link state and next hop."""
         return {"Clusters": self._each("list")}
 
     @at_once
     @command
     def clusterer_list_topology(self) -> dict[str, Any]:
-        """List which node hears which, this one first."""
+        """List each node with the neighbours that it is connected to, this node first."""
         return {"Clusters": self._each("topology")}
 
     @at_once
     @command
     def clusterer_list_cap(self) -> dict[str, Any]:
-        """List what each cluster keeps equal, and whether it is."""
+        """List the replication capabilities of each cluster and their synchronisation state."""
         return {"Clusters": self._each("capabilities")}
 
     @at_once
     @command
     def clusterer_list_shtags(self) -> list[Any]:
-        """List the sharing tags, and whether this node acts for each."""
+        """List the sharing tags and whether each is active or backup on this node."""
         return [tag for tags in self._each("tags") for tag in tags]
 
     # -- Actions -----------------------------------------------------------------------------------
 
     @command
     def clusterer_set_status(self, cluster_id: int, status: int, node_id: int = 0) -> str:
-        """Take this node, or another as seen from here, out of a cluster (0) or back in (1)."""
+        """Disable (0) or enable (1) this node in a cluster, or this node's link to `node_id`."""
         node = node_id or self._child.config.node.id
         return self._order("set_status", cluster=cluster_id, node=node, status=_flag(status))
 
     @command
     def clusterer_set_cap_status(self, cluster_id: int, capability: str, status: int) -> str:
-        """Neither send nor take what a capability stands for (0), or do so again (1)."""
+        """Disable (0) or enable (1) replication of one capability, in both directions."""
         arguments = {"cluster": cluster_id, "capability": capability, "status": _flag(status)}
         return self._order("set_cap_status", **arguments)
 
     @command
     def clusterer_reload(self) -> str:
-        """Read the nodes anew from the table `clusterer`."""
+        """Reload the node list from the `clusterer` table."""
         return self._order("reload")
 
     @command
     def clusterer_remove_node(self, cluster_id: int, node_id: int) -> str:
-        """Make this node forget another until the nodes are read anew."""
+        """Remove a peer from this node's list until the node list is reloaded."""
         return self._order("remove_node", cluster=cluster_id, node=node_id)
 
     @command
     def clusterer_shtag_set_active(self, tag: str) -> str:
-        """Make this node act for a sharing tag: `name` or `name/cluster_id`."""
+        """Activate a sharing tag on this node. `tag` is `name` or `name/cluster_id`."""
         return self._order("activate", tag=tag)
 
     @command
     def ul_cluster_sync(self) -> str:
-        """Compare the registered phones with the other nodes', and mend what differs."""
+        """Compare the registrations with those of the other nodes and repair any differences."""
         return self._order("synchronize", table=table_ids.LOCATION)
 
     @command
     def dlg_cluster_sync(self) -> str:
-        """Compare the calls with the other nodes', and mend what differs."""
+        """Compare the dialogs with those of the other nodes and repair any differences."""
         return self._order("synchronize", table=table_ids.DIALOGS)
 
     # -- Communication with the clusterer process --------------------------------------------------
@@ -132,7 +132,7 @@ class Clusters(CommandGroup):
         message = orjson.dumps({"number": number, "name": name, "arguments": arguments})
         mailbox = self._child.clusterer
         if mailbox is None or not mailbox.put(bytes((InternalMessage.ORDER,)) + message):
-            raise CommandError(SERVER_ERROR, "The clusterer has too much to do")
+            raise CommandError(SERVER_ERROR, "The clusterer process is busy: try again")
 
         def answered() -> str | None:
             refusal: str | None = self._known()["answers"].get(str(number))

@@ -190,10 +190,10 @@ def _text_or_whole(value: Any) -> str | int:
 
 
 _READERS: Final[dict[Any, tuple[Callable[[Any], Any], str]]] = {
-    int: (_whole, "a whole number"),
+    int: (_whole, "an integer"),
     float: (_number, "a number"),
     bool: (_truth, "1 or 0, yes or no, on or off"),
     str: (_text, "text"),
-    str | int: (_text_or_whole, "text or a whole number"),
+    str | int: (_text_or_whole, "a string or an integer"),
     list[str]: (_words, "a list"),
 }

@@ -36,13 +36,13 @@ class Core(CommandGroup):
     @at_once
     @command
     def version(self) -> dict[str, str]:
-        """Say which program this is."""
+        """Show the server's name and version."""
         return {"Server": f"sipherd ({VERSION})"}
 
     @at_once
     @command
     def uptime(self) -> dict[str, str]:
-        """Say since when the supervisor runs; refused before the database's rows are there."""
+        """Show the start time and uptime. Fails until the database has been loaded."""
         if why := not_loaded(pages_of(self._child.tables)):
             raise CommandError(NOT_YET, f"Not serving yet: {why}")
         now, since = int(time.time()), self._slots.row(0).started_at
@@ -88,7 +88,7 @@ class Core(CommandGroup):
     @at_once
     @command
     def log_level(self, level: str = "", pid: int = 0) -> dict[str, Any]:
-        """Show the log level of all processes or one, or set it."""
+        """Show or set the log level of all processes, or of the process `pid`."""
         rows = [row for row in self._slots.live() if pid in {0, row.pid}]
         if not rows:
             raise CommandError(NOT_FOUND, "Unknown process")
@@ -107,7 +107,7 @@ class Core(CommandGroup):
     @at_once
     @command
     def get_statistics(self, statistics: list[str]) -> dict[str, int]:
-        """Show statistics: "all", a "group:", or names."""
+        """Show statistics, selected by "all", by "group:" or by name."""
         found = self._statistics.values(statistics)
         if not found:
             raise CommandError(NOT_FOUND, "Statistics Not Found", "`list_statistics` lists them.")
@@ -116,13 +116,13 @@ class Core(CommandGroup):
     @at_once
     @command
     def list_statistics(self, statistics: list[str] | None = None) -> dict[str, str]:
-        """List statistics, and whether they only count up."""
+        """List statistics with their type: incremental (counter) or non-incremental (gauge)."""
         return self._statistics.kinds(statistics or ["all"])
 
     @at_once
     @command
     def reset_statistics(self, statistics: list[str]) -> str:
-        """Count from zero again."""
+        """Reset the given counters to zero."""
         if not self._statistics.reset(statistics):
             raise CommandError(NOT_FOUND, "Statistics Not Found", "`list_statistics` lists them.")
         return "OK"
@@ -134,7 +134,7 @@ def _level_number(level: str) -> int:
     try:
         number = int(level)
     except ValueError:
-        raise CommandError(INVALID_PARAMS, f"Invalid params: no log level {level}") from None
+        raise CommandError(INVALID_PARAMS, f"Invalid params: unknown log level {level}") from None
     return max(known for known in LEVELS.values() if known <= max(-1, min(number, 4)))
 
 
@@ -143,7 +143,7 @@ class Connected(CommandGroup):
 
     @command
     def streams_list(self, transport: str = "") -> list[dict[str, Any]]:
-        """List the open connections, of one transport or of all."""
+        """List the open TCP, TLS and WebSocket connections, optionally of one transport."""
         wanted = transport.lower().encode()
         if wanted not in {b"", *TRANSPORTS}:
             names = b", ".join(TRANSPORTS).decode()
@@ -168,7 +168,7 @@ class Connected(CommandGroup):
     @at_once
     @command
     def streams_close(self, flow: str) -> str:
-        """Close a connection, named as streams_list names it."""
+        """Close the connection with the given flow ID, as shown by streams_list."""
         streams = self._child.streams
         try:
             number = int(flow, 16)
@@ -177,5 +177,5 @@ class Connected(CommandGroup):
         if streams is None or not 0 <= number < 1 << 64 or not streams.flows.is_open(number):
             raise CommandError(NOT_FOUND, "no such connection")
         if not streams.mailboxes[number >> 56].put(number.to_bytes(8, "little")):
-            raise CommandError(SERVER_ERROR, "The streams process has too much to do")
+            raise CommandError(SERVER_ERROR, "The streams process is busy: try again")
         return "OK"

@@ -121,19 +121,21 @@ class Dialogs(TrackedCalls):
     def dlg_list(
         self, callid: str = "", from_tag: str = "", index: int = 0, counter: int = 0
     ) -> dict[str, Any]:
-        """List the calls: all, `counter` of them from number `index` on, or those of a Call-ID."""
+        """List dialogs: all, `counter` of them starting at `index`, or the one with a given
+        Call-ID.
+        """
         return self._list(callid, from_tag, index, counter, dialog_shape)
 
     @command
     def dlg_list_ctx(
         self, callid: str = "", from_tag: str = "", index: int = 0, counter: int = 0
     ) -> dict[str, Any]:
-        """List calls with variables and profiles, also those that have just ended."""
+        """List dialogs with their variables and profiles, including those that have just ended."""
         return self._list(callid, from_tag, index, counter, context_shape, ended=True)
 
     @command
     def dlg_find(self, about: str) -> dict[str, Any]:
-        """List the calls of a phone, a number, an address or a Call-ID."""
+        """Find dialogs by AoR, number, IP address or Call-ID."""
         text_of, found = about.strip().encode(), []
         for dialog in self._all():
             # a cheap prefilter that rules out most dialogs
@@ -145,18 +147,22 @@ class Dialogs(TrackedCalls):
 
     @command
     def dlg_end_dlg(self, dialog_id: str, extra_hdrs: str = "") -> str:
-        """End a call, named by did, db_id or Call-ID: BYE to both sides, CANCEL while it rings."""
+        """End a call, given by dialog ID, db_id or Call-ID: send BYE to both parties, or CANCEL if
+        it is still ringing.
+        """
         headers = extra_hdrs.replace("\\r\\n", "\r\n")
         if headers and not headers.endswith("\r\n"):
             headers += "\r\n"
         if headers and not HEADER_LINES.fullmatch(headers.encode()):
-            raise CommandError(INVALID_PARAMS, "Invalid params: extra_hdrs are header lines")
+            raise CommandError(
+                INVALID_PARAMS, "Invalid params: extra_hdrs must be SIP header lines"
+            )
         self._end(self._live(dialog_id), headers.encode())
         return "OK"
 
     @command
     def profile_get_size(self, profile: str, value: str = "") -> dict[str, Any]:
-        """Count the calls in a profile, with one value or with all."""
+        """Count the dialogs in a profile, in total or for one value."""
         tracker = self._tracker()
         size = self._asked(
             lambda: tracker.store.profiles.size(
@@ -171,7 +177,7 @@ class Dialogs(TrackedCalls):
 
     @command
     def profile_get_values(self, profile: str) -> list[dict[str, Any]]:
-        """List the values of a profile with their numbers of calls."""
+        """List the values of a profile with the number of dialogs for each."""
         tracker = self._tracker()
         found = self._asked(
             lambda: tracker.store.profiles.values(profile.encode(), int(time.time()))
@@ -180,13 +186,13 @@ class Dialogs(TrackedCalls):
 
     @command
     def profile_list_dlgs(self, profile: str, value: str = "") -> dict[str, Any]:
-        """List the calls in a profile."""
+        """List the dialogs in a profile."""
         shapes = [dialog_shape(dialog.record()) for dialog in self._members(profile, value)]
         return {"Dialogs": shapes}
 
     @command
     def subscriptions_list(self, aor: str = "") -> dict[str, Any]:
-        """List the busy lamps: who watches the calls of a user (user@domain), or of anybody."""
+        """List BLF and presence subscriptions: all, or those that watch one AoR (user@domain)."""
         table, now = self._child.tables.subscriptions, int(time.time())
         if table is None:
             raise CommandError(NOT_FOUND, DISABLED)
@@ -199,7 +205,7 @@ class Dialogs(TrackedCalls):
 
     @command
     def list_all_profiles(self) -> dict[str, Any]:
-        """List the profiles."""
+        """List the dialog profiles."""
         config, names = self._child.config, self._tracker().store.profiles.names
         shown = {*config.dialog.profiles, *config.dialog.profiles_no_value}
         if config.gateways:
@@ -217,20 +223,22 @@ class Dialogs(TrackedCalls):
 
     @command
     def dlg_push_var(self, dlg_val_name: str, dlg_val_value: str, DID: list[str]) -> str:
-        """Give calls a variable; DID names them by did, db_id or Call-ID."""
+        """Set a variable in one or more dialogs. DID lists them by dialog ID, db_id or Call-ID."""
         if not dlg_val_name or not DID:
-            raise CommandError(INVALID_PARAMS, "Invalid params: a name and a DID are needed")
+            raise CommandError(INVALID_PARAMS, "Invalid params: dlg_val_name and DID are required")
         # look up all first, so that an unknown id changes nothing
         for dialog in [self._live(each) for each in DID]:
             if not dialog.set_variable(dlg_val_name.encode(), dlg_val_value.encode()):
-                raise CommandError(INVALID_PARAMS, "No room for the variable")
+                raise CommandError(INVALID_PARAMS, "The variable does not fit into the dialog")
         return "OK"
 
     @command
     def dlg_set_profile(
         self, dlg_id: str, profile: str, value: str = "", clear_values: bool = False
     ) -> str:
-        """Put a call into a profile, past any limit; clear_values takes it out of other values."""
+        """Add a dialog to a profile, ignoring limits. clear_values first removes it from the
+        profile's other values.
+        """
         dialog = self._live(dlg_id)
         name, wanted = profile.encode(), value.encode()
         # validate the profile before leaving any
@@ -240,12 +248,12 @@ class Dialogs(TrackedCalls):
                 if other == name and held != wanted:
                     dialog.leave(other, held)
         if not self._asked(lambda: dialog.join(name, wanted, 0)):
-            raise CommandError(INVALID_PARAMS, "The dialog could not join the profile")
+            raise CommandError(INVALID_PARAMS, "The dialog could not be added to the profile")
         return "OK"
 
     @command
     def dlg_unset_profile(self, dlg_id: str, profile: str, value: str = "") -> str:
-        """Take a call out of a profile."""
+        """Remove a dialog from a profile."""
         dialog = self._live(dlg_id)
         if not self._asked(lambda: dialog.leave(profile.encode(), value.encode())):
             raise CommandError(NOT_FOUND, NO_PROFILE)
@@ -278,7 +286,9 @@ class Dialogs(TrackedCalls):
                 raise CommandError(NOT_FOUND, NO_DIALOG)
             return {"Dialog": shape(min(found, key=lambda record: record.state))}
         if index < 0 or counter < 0:
-            raise CommandError(INVALID_PARAMS, "Invalid params: index and counter are from 0 on")
+            raise CommandError(
+                INVALID_PARAMS, "Invalid params: index and counter must not be negative"
+            )
         early, active = self._tracker().store.table.gauges()
         shapes: list[dict[str, Any]] = []
         seen = 0

@@ -31,7 +31,7 @@ from workers.system.clocks import wall_ms
 ATTEMPTS: Final = 64  # enough retries that a command does not lose the race against a busy dialog
 RINGS: Final = (DialogState.UNCONFIRMED, DialogState.EARLY)
 NOT_REQUESTED: Final = "Requested Dialog not found"
-DISABLED: Final = "Calls are not tracked: [dialog] enabled is false"
+DISABLED: Final = "Dialog tracking is disabled: [dialog] enabled is false"
 
 
 class TrackedCalls(CommandGroup):
@@ -98,7 +98,7 @@ class TrackedCalls(CommandGroup):
             self._leave_to_its_owner(dialog)
             return
         if headers and not dialog.set_variable(END_HEADERS, headers):
-            raise CommandError(INVALID_PARAMS, "No room for the headers")
+            raise CommandError(INVALID_PARAMS, "The extra headers do not fit into the dialog")
         dialog.change(partial(want_end, now=self._tracker().store.wall))
         send_to_owner(self._child, dialog.call_id, InternalMessage.DIALOG, dialog.key)
 

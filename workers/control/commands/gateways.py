@@ -69,7 +69,7 @@ WANTED_STATES: Final = {  # ds_set_state value -> enabled
     **dict.fromkeys(("a", "active", "1", "p", "probing", "2"), True),
     **dict.fromkeys(("i", "inactive", "0"), False),
 }
-STATES_TOLD: Final = "a state is a (active), i (inactive) or p (probing)"
+STATES_TOLD: Final = "state must be a (active), i (inactive) or p (probing)"
 
 
 class StoredCommands(CommandGroup):
@@ -97,9 +97,9 @@ class StoredCommands(CommandGroup):
         before, loads = self._table.generation, self._table.loads
         question = encode_question(StorageQuery(Kind.GATEWAYS, 0, 0, []))
         if not storage_mailbox(self._child).put(question):
-            raise CommandError(SERVER_ERROR, "The storage process has too much to do")
+            raise CommandError(SERVER_ERROR, "The storage process is busy: try again")
         if self._await(lambda: self._table.loads != loads or None, RELOAD_S) is None:
-            raise CommandError(SERVER_ERROR, "The storage process does not answer")
+            raise CommandError(SERVER_ERROR, "The storage process is not responding")
         if self._table.generation == before:
             raise CommandError(SERVER_ERROR, "Failed to reload")
 
@@ -109,7 +109,7 @@ class GatewayCommands(StoredCommands):
 
     @command
     def gateway_list(self) -> dict[str, Any]:
-        """List all gateways: state, calls, and how calls went."""
+        """List all gateways with their state, concurrent calls and call statistics."""
         elsewhere = self._elsewhere()
         shown = [
             self._shown(entry, elsewhere.get(entry.name, {})) for entry in entries(self._groups())
@@ -120,7 +120,7 @@ class GatewayCommands(StoredCommands):
 
     @command
     def ds_list(self, full: bool = False, partition: str = "") -> dict[str, Any]:
-        """List the sets of gateways and their states; `full` shows weights and priorities too."""
+        """List the gateway sets with each gateway's state. `full` adds weights and priorities."""
         sets = [
             {
                 "id": group.number if group.table else title,
@@ -132,7 +132,7 @@ class GatewayCommands(StoredCommands):
 
     @command
     def ds_set_state(self, state: str, group: str, address: str) -> str:
-        """Switch a gateway of a set on (a, p) or off (i); `address` is its URI or name."""
+        """Enable (a, p) or disable (i) a gateway of a set. `address` is its URI or name."""
         enabled = WANTED_STATES.get(state.strip().lower())
         if enabled is None:
             raise CommandError(SERVER_ERROR, "Bad state value", STATES_TOLD)
@@ -145,14 +145,14 @@ class GatewayCommands(StoredCommands):
 
     @command
     def ds_reload(self, partition: str = "", inherit_state: bool = True) -> str:
-        """Read the tables of gateways anew; states and counts stay."""
+        """Reload the gateway tables from the database, preserving states and call counts."""
         return self._reload(inherit_state)
 
     # -- load_balancer ------------------------------------------------------------------------
 
     @command
     def lb_list(self) -> dict[str, Any]:
-        """List the gateways with a capacity, and their calls."""
+        """List the gateways that have a capacity, with their current load."""
         groups = self._groups()
         shown = [
             {
@@ -172,7 +172,7 @@ class GatewayCommands(StoredCommands):
 
     @command
     def lb_status(self, destination_id: str, new_status: str = "") -> Any:
-        """Show whether a gateway is used, or switch it on (1) or off (0)."""
+        """Show whether a gateway is in use, or enable (1) or disable (0) it."""
         entry = self._balanced(destination_id)
         if new_status:
             self._want(entry, typed("new_status", new_status, bool))
@@ -181,7 +181,7 @@ class GatewayCommands(StoredCommands):
 
     @command
     def lb_resize(self, destination_id: str, res_name: str, new_capacity: int) -> str:
-        """Change the capacity of a gateway, on this node and until lb_reload."""
+        """Change a gateway's capacity on this node until the next lb_reload."""
         entry = self._balanced(destination_id)
         capacities = {each["name"]: each["max"] for each in self._resources(entry)}
         if res_name not in capacities:
@@ -200,7 +200,7 @@ class GatewayCommands(StoredCommands):
 
     @command
     def lb_reload(self) -> str:
-        """Read the tables of gateways anew; states and counts stay."""
+        """Reload the gateway tables from the database, preserving states and call counts."""
         done = self._reload()
         for entry in entries(self._groups()):
             for name in (entry.name.encode(), *entry.counted_apart):
@@ -213,7 +213,7 @@ class GatewayCommands(StoredCommands):
 
     @command
     def dr_gw_status(self, gw_id: str = "", status: str = "", partition_name: str = "") -> Any:
-        """Show all gateways or one, or switch one on (1, 2) or off (0)."""
+        """Show the state of all gateways or of one, or enable (1, 2) or disable (0) a gateway."""
         if not gw_id:
             shown = [
                 {
@@ -235,12 +235,14 @@ class GatewayCommands(StoredCommands):
 
     @command
     def dr_reload(self, partition_name: str = "", inherit_state: bool = True) -> str:
-        """Read the tables of gateways and routes anew; states and counts stay."""
+        """Reload the gateway and routing tables from the database, preserving states and call
+        counts.
+        """
         return self._reload(inherit_state)
 
     @command
     def dr_reload_status(self, partition_name: str = "") -> dict[str, str]:
-        """Say when the tables were read last."""
+        """Show when the routing tables were last loaded."""
         self._groups()
         if not self._source.read:
             raise CommandError(NOT_FOUND, "No Data available yet")
@@ -248,7 +250,7 @@ class GatewayCommands(StoredCommands):
 
     @command
     def dr_number_routing(self, number: str, group_id: int = 0, partition_name: str = "") -> Any:
-        """Say which rule and gateways a number gets now."""
+        """Show the prefix and the gateways that a number would currently be routed by."""
         found = self._router().rule_for(number, group_id)
         if found is None:
             return "No match"
@@ -264,7 +266,7 @@ class GatewayCommands(StoredCommands):
     def dr_carrier_status(
         self, carrier_id: str = "", status: str = "", partition_name: str = ""
     ) -> Any:
-        """Show all carriers or one, or switch one on (1) or off (0)."""
+        """Show the state of all carriers or of one, or enable (1) or disable (0) a carrier."""
         carriers = self._router().carriers
         used = {each.name[1:]: self._is_wanted(each) for each in self._source.carriers}
         if not carrier_id:
@@ -289,14 +291,14 @@ class GatewayCommands(StoredCommands):
 
     @command
     def reg_list(self, aor: str = "", contact: str = "", registrar: str = "") -> dict[str, Any]:
-        """List the carriers at which we register, or one of them, with the state of each."""
+        """List all outbound registrations at carriers, or one of them, with their state."""
         if aor or contact or registrar:
             return {"Registrant": self._record(self._registrant(aor, contact, registrar))}
         return {"Records": [self._record(each) for each in self._registrants()]}
 
     @command
     def reg_reload(self, aor: str = "", contact: str = "", registrar: str = "") -> str:
-        """Read the accounts at carriers anew; what has changed is registered at once."""
+        """Reload the outbound registration accounts. Changed accounts register immediately."""
         done = self._reload()
         if aor or contact or registrar:
             self._registrant(aor, contact, registrar, "No such registrant in database")
@@ -304,19 +306,19 @@ class GatewayCommands(StoredCommands):
 
     @command
     def reg_enable(self, aor: str, contact: str, registrar: str) -> str:
-        """Switch a gateway on and register there."""
+        """Enable a gateway and register with it."""
         self._want(self._registrant(aor, contact, registrar), True)
         return "OK"
 
     @command
     def reg_disable(self, aor: str, contact: str, registrar: str) -> str:
-        """Switch a gateway off and unregister there."""
+        """Disable a gateway and unregister from it."""
         self._want(self._registrant(aor, contact, registrar), False)
         return "OK"
 
     @command
     def reg_force_register(self, aor: str, contact: str, registrar: str) -> str:
-        """Register at a carrier now, whatever time is left."""
+        """Refresh an outbound registration now, regardless of its remaining time."""
         row = self._row(self._registrant(aor, contact, registrar))
         if self._table.is_disabled(row):
             raise CommandError(SERVER_ERROR, "The registrant is disabled")
@@ -497,7 +499,9 @@ class GatewayCommands(StoredCommands):
 
     def _reload(self, inherits: bool = True) -> str:
         if not any(each.table for each in self._child.config.gateways.values()):
-            raise CommandError(SERVER_ERROR, "No [gateways] have a table: reload the configuration")
+            raise CommandError(
+                SERVER_ERROR, "No [gateways] set uses a table: reload the configuration instead"
+            )
         self._read_tables()
         if not inherits:
             self._begin_anew()

@@ -37,7 +37,7 @@ class Past(CommandGroup):
 
     @command
     def history(self, about: str, count: int = 50, full: bool = False) -> dict[str, Any]:
-        """Tell what happened lately to a phone, a number, an address or a Call-ID."""
+        """Show the recent events of an AoR, number, IP address, Call-ID, gateway or node."""
         kept, found = self.kept(), []
         names = self.meant(about)
         who = names[0] if len(names) == 1 else about.strip().encode()
@@ -52,7 +52,9 @@ class Past(CommandGroup):
 
     @command
     def phone_list(self, about: str = "", count: int = 200) -> dict[str, Any]:
-        """List phones that are refused, gone, asleep or there; `about` is a part of their names."""
+        """List phones by state: "wrong password", "gone" (unreachable or unregistered), "asleep"
+        (reachable by push) or "there" (online). `about` filters by part of the AoR.
+        """
         part, rows = about.strip().lower().encode(), []
         here = set()
         for key, payload in self._records(self._child.tables.location):
@@ -135,7 +137,7 @@ class Past(CommandGroup):
         Raise CommandError if the history is disabled or unreadable.
         """
         if self._child.config.control.history_hours == 0:
-            raise CommandError(NOT_FOUND, "No history is kept: [control] history_hours is 0")
+            raise CommandError(NOT_FOUND, "The history is disabled: [control] history_hours is 0")
         path = self._child.config.node.runtime_dir / HISTORY
         if not path.exists():  # the server has just started for the first time
             return History.create(None, 0)
@@ -170,7 +172,7 @@ def gone_since(kept: History, call: Event) -> str:
     # A slightly older event may have recurred after the newest one.
     last = max(islice(before, LOOKED_AT + 1), key=when, default=None)
     if last is None:
-        return ", nor was one lately"
+        return ", and none was recently"
     return f" since {clock(when(last) // 1_000)}" if last.kind in GONE else ""
 
 

@@ -35,7 +35,9 @@ class LimitCommands(CommandGroup):
 
     @command
     def rl_list(self, pipe: str = "", filter: str = "", filter_out: str = "") -> dict[str, Any]:
-        """List the pipes: one, those that match a pattern (trunk*), or those that do not."""
+        """List the rate limit pipes: all, one, or those that match `filter` or do not match
+        `filter_out` (patterns such as trunk*).
+        """
         pipes = pipe_view.listing(self._pipes, monotonic_ms())
         drop_rate = max((each.drop_rate for each in pipes), default=0) / 100
         if pipe:
@@ -53,7 +55,7 @@ class LimitCommands(CommandGroup):
 
     @command
     def rl_dump_pipe(self, pipe: str) -> dict[str, Any]:
-        """Show a pipe with its window and the counts of the other nodes."""
+        """Show a pipe with its sliding window and the counters of the other nodes."""
         dump = pipe_view.dump(self._pipes, _name(pipe), monotonic_ms())
         if dump is None:
             raise CommandError(NOT_FOUND, "Pipe Not Found")
@@ -77,7 +79,7 @@ class LimitCommands(CommandGroup):
 
     @command
     def rl_reset_pipe(self, pipe: str) -> str:
-        """Count a pipe from zero again."""
+        """Reset a pipe's counter to zero."""
         if not pipe_view.reset(self._pipes, _name(pipe)):
             raise CommandError(NOT_FOUND, "Pipe Not Found")
         return "OK"
@@ -85,7 +87,7 @@ class LimitCommands(CommandGroup):
     @at_once
     @command
     def rl_set_pid(self, ki: str, kp: str, kd: str) -> str:
-        """Set the gains of the controller of FEEDBACK pipes, until the next start."""
+        """Set the PID controller gains of FEEDBACK pipes until the next restart."""
         try:
             gains = Gains(float(ki), float(kp), float(kd))
         except ValueError:
@@ -98,19 +100,21 @@ class LimitCommands(CommandGroup):
     @at_once
     @command
     def rl_get_pid(self) -> dict[str, float]:
-        """Show the gains of the controller of FEEDBACK pipes."""
+        """Show the PID controller gains of FEEDBACK pipes."""
         return pipe_view.gains(self._pipes)._asdict()
 
     @command
     def pike_list(self) -> dict[str, list[str]]:
-        """List the sources that the flood guard has banned."""
+        """List the banned source addresses."""
         banned = [] if self._sources is None else self._sources.banned(monotonic_ms())
         return {"IPs": [source_text(source) for source, _ in sorted(banned)]}
 
     @at_once
     @command
     def pike_rm(self, ip: str) -> str:
-        """End the ban of a source; one by the policy or for wrong passwords ends on all nodes."""
+        """Unban a source address. A ban by the policy or for wrong passwords is lifted on all
+        nodes.
+        """
         try:
             source = source_of(ip)
         except ValueError:

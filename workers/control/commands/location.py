@@ -50,7 +50,7 @@ class Phones(CommandGroup):
 
     @command
     def ul_dump(self, brief: bool = False, index: int = 0, counter: int = 0) -> dict[str, Any]:
-        """List the registered phones: all, or `counter` of them from number `index` on."""
+        """List the registered AoRs: all, or `counter` of them starting at `index`."""
         now, phones = int(time.time()), []
         for number, (key, bindings) in enumerate(self._phones()):
             if counter and number >= index + counter:
@@ -67,7 +67,7 @@ class Phones(CommandGroup):
     @at_once
     @command
     def ul_show_contact(self, table_name: str, aor: str) -> dict[str, Any]:
-        """Show the contacts of one phone."""
+        """Show the contacts registered for an AoR."""
         key = self._key(table_name, aor)
         payload, _ = self._table.snapshot(key)
         bindings = None if payload is None else live_bindings(payload)
@@ -89,7 +89,7 @@ class Phones(CommandGroup):
         cflags: str = "",
         methods: int = 0xFFFF_FFFF,
     ) -> str:
-        """Register a contact, for `expires` seconds or, with 0, for good."""
+        """Add a contact to an AoR for `expires` seconds; 0 makes it permanent."""
         key, now = self._key(table_name, aor), int(time.time())
         if not 0 <= expires <= bounds.EXPIRES_SECONDS - now or not 0 <= methods <= 0xFFFF_FFFF:
             raise CommandError(INVALID_PARAMS, "Invalid params: expires or methods out of range")
@@ -105,7 +105,7 @@ class Phones(CommandGroup):
     @at_once
     @command
     def ul_rm(self, table_name: str, aor: str) -> str:
-        """Remove a phone with all its contacts."""
+        """Remove an AoR with all its contacts."""
         key = self._key(table_name, aor)
         if not self._editor.remove(key, wall_ms()):
             raise CommandError(NOT_FOUND, "AOR not found")
@@ -115,7 +115,7 @@ class Phones(CommandGroup):
     @at_once
     @command
     def ul_rm_contact(self, table_name: str, aor: str, contact: str) -> str:
-        """Remove one contact of a phone."""
+        """Remove one contact from an AoR."""
         key = self._key(table_name, aor)
         uri = _contact_uri(contact)
         if not self._editor.remove_contact(key, uri, int(time.time()), wall_ms()):
@@ -133,7 +133,7 @@ class Phones(CommandGroup):
     def _key(self, table_name: str, aor: str) -> bytes:
         """Return the location key for "user@host", a URI, or a user in the first local domain."""
         if table_name != TABLE:
-            raise CommandError(NOT_FOUND, "Table not found", "It is called location.")
+            raise CommandError(NOT_FOUND, "Table not found", "The only table is location.")
         uri = aor if _SCHEME.match(aor) else f"sip:{aor}"
         if "@" not in uri and uri[:4].lower() in {"sip:", "sips"}:
             uri = f"{uri}@{self._first_domain()}"

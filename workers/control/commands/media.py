@@ -28,7 +28,7 @@ class MediaCommands(StoredCommands):
 
     @command
     def rtpengine_show(self) -> list[dict[str, Any]]:
-        """List the media engines; `down` is one that does not answer."""
+        """List the rtpengine instances. `down` marks those that are not responding."""
         return [
             {"Set": number, "Nodes": [self._shown(number, *each) for each in enumerate(members)]}
             for number, members in self._sets().items()
@@ -36,7 +36,9 @@ class MediaCommands(StoredCommands):
 
     @command
     def rtpengine_enable(self, url: str, enable: str, setid: int | None = None) -> str:
-        """Let an engine get new calls (1), once it answers (2), or not (0), of all sets or one."""
+        """Enable (1), enable after a successful probe (2) or disable (0) an rtpengine instance for
+        new calls, in all sets or in `setid`.
+        """
         wanted = enable == PROBE_FIRST or typed("enable", enable, bool)
         sets, now_ms = self._sets(), wall_ms()
         some = sets if setid is None else {setid: sets.get(setid, [])}
@@ -56,9 +58,11 @@ class MediaCommands(StoredCommands):
 
     @command
     def rtpengine_reload(self, type: str = "") -> str:
-        """Read the table of media engines anew; calls and states stay, as with OpenSIPS' `soft`."""
+        """Reload the `rtpengine` table, keeping calls and states (OpenSIPS' `soft` reload)."""
         if not self._child.config.media.table:
-            raise CommandError(SERVER_ERROR, "[media] has no table: reload the configuration")
+            raise CommandError(
+                SERVER_ERROR, "[media] table is not set: reload the configuration instead"
+            )
         self._read_tables()
         return "OK"
 

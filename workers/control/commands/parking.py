@@ -15,7 +15,7 @@ class ParkingPlaces(TrackedCalls):
 
     @command
     def parked_list(self) -> list[dict[str, Any]]:
-        """List who is parked where, since when, and when he brings himself to mind."""
+        """List parked calls with their slot, start time and recall time."""
         found = []
         for dialog in self._all():
             parked = parked_in(dialog.payload)

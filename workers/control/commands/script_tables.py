@@ -31,7 +31,7 @@ class ScriptTables(CommandGroup):
 
     @command
     def table_list(self, table: str = "", key: str = "") -> dict[str, Any]:
-        """List the tables of the policy, or the records of one whose keys begin with `key`."""
+        """List the policy's shared tables, or one table's records whose keys start with `key`."""
         if not table:
             tables = self._child.tables.scripts
             return {
@@ -52,7 +52,7 @@ class ScriptTables(CommandGroup):
     @at_once
     @command
     def table_get(self, table: str, key: str) -> dict[str, Any]:
-        """Show what a table of the policy has under a key, and for how many seconds more."""
+        """Show the value and remaining lifetime of a key in one of the policy's shared tables."""
         found = self._table(table).look(_raw(key))
         if found is None:
             raise CommandError(NOT_FOUND, "Key not found")
@@ -63,7 +63,9 @@ class ScriptTables(CommandGroup):
     def table_set(
         self, table: str, key: str, value: str | int, seconds: float | None = None
     ) -> str:
-        """Keep a text, or a number of JSON, under a key, for so long or as the table says."""
+        """Store a string or a JSON integer under a key in a shared table, for `seconds` or for the
+        table's default lifetime.
+        """
         found = self._table(table)
         try:
             kept = checked(value if isinstance(value, int) else _raw(value))
@@ -78,7 +80,7 @@ class ScriptTables(CommandGroup):
     @at_once
     @command
     def table_remove(self, table: str, key: str) -> str:
-        """Forget a key of a table of the policy."""
+        """Delete a key from one of the policy's shared tables."""
         if not self._table(table).remove(_raw(key)):
             raise CommandError(NOT_FOUND, "Key not found")
         return "OK"

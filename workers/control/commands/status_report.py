@@ -56,7 +56,7 @@ class StatusReport(CommandGroup):
 
     @command
     def sr_get_status(self, group: str, identifier: str = "") -> dict[str, Any]:
-        """Say whether an identifier is ready; "all" are when each of them is."""
+        """Show whether an identifier of a status group is ready; "all" checks every one."""
         parts = self._parts(group)
         if identifier.lower() == EVERY or (not identifier and len(parts) != 1):
             is_ready = all(part.status > 0 for part in parts)
@@ -65,19 +65,21 @@ class StatusReport(CommandGroup):
 
     @command
     def sr_list_status(self, group: str = "") -> list[dict[str, Any]]:
-        """List the status of all identifiers, or of those of a group."""
+        """List the status of all identifiers, or of those in one group."""
         return self._listed(group, lambda part: {"Name": part.name, **status_of(part)})
 
     @command
     def sr_list_reports(self, group: str = "", identifier: str = "") -> list[dict[str, Any]]:
-        """List what has happened to all identifiers, to those of a group, or to one."""
+        """List the status reports (events) of all identifiers, of one group or of one
+        identifier.
+        """
         if identifier:
             return reports_of(found_in(self._parts(group), identifier))
         return self._listed(group, lambda part: {"Name": part.name, "Reports": reports_of(part)})
 
     @command
     def sr_list_identifiers(self, group: str = "") -> Any:
-        """List the identifiers of all groups, or of one."""
+        """List the status identifiers of all groups or of one."""
         if group:
             return {"Group": group, "Identifiers": [part.name for part in self._parts(group)]}
         return [self.sr_list_identifiers(each) for each in self._groups]
@@ -99,7 +101,7 @@ class StatusReport(CommandGroup):
     def _server(self) -> Iterator[Part]:
         health = judge_now(pages_of(self._child.tables))
         starts = tuple(
-            (row.started_at, f"{row.role} started as process {row.pid}")
+            (row.started_at, f"{row.role} started with PID {row.pid}")
             for row in self._child.tables.slots.live()
         )
         yield Part("main", OF_HEALTH[health.status], health.why, starts)
@@ -108,7 +110,7 @@ class StatusReport(CommandGroup):
         for each in GatewayCommands(self._child).gateway_list()["Gateways"]:
             state = "up" if each["up"] else f"down: {each['reason']}"
             is_ready = each["enabled"] and each["up"]
-            details = state if each["enabled"] else "switched off by an operator"
+            details = state if each["enabled"] else "disabled by an operator"
             changes = ((each["since"], state),) if each["since"] else ()
             yield Part(each["name"], READY if is_ready else NOT_READY, details, changes)
 

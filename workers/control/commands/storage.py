@@ -26,7 +26,7 @@ class Databases(CommandGroup):
     @at_once
     @command
     def db_status(self) -> dict[str, Any]:
-        """Show the databases: which are up, in use, current, and how much is yet to be written."""
+        """Show each database's state, whether it is in use and up to date, and pending writes."""
         text = self._child.tables.storage.read()
         if not self._child.config.uses_storage or not text:
             raise CommandError(SERVER_ERROR, "No database is in use")
@@ -36,7 +36,7 @@ class Databases(CommandGroup):
     @at_once
     @command
     def db_get(self) -> dict[str, Any]:
-        """Show the databases as OpenSIPS' db_virtual does."""
+        """Show the databases in the format of OpenSIPS' db_virtual module."""
         status = self.db_status()
         urls = [
             {"index": number, "flags": 1 if row["state"] == "up" else 0, "may_use": row["allowed"]}
@@ -50,11 +50,13 @@ class Databases(CommandGroup):
     def db_set(
         self, set_index: int, db_url_index: int, may_use_db_flag: int, ignore_retries: int = 0
     ) -> str:
-        """Forbid the use of a database or allow it; `ignore_retries=1` tries it at once."""
+        """Disable (may_use_db_flag=0) or enable (1) a database. `ignore_retries=1` retries it
+        immediately.
+        """
         if set_index != 0 or not 0 <= db_url_index < len(self._child.config.storage.urls):
-            raise CommandError(INVALID_PARAMS, "Invalid params: there is no such database")
+            raise CommandError(INVALID_PARAMS, "Invalid params: no such database")
         if may_use_db_flag not in {0, 1} or ignore_retries not in {0, 1}:
-            raise CommandError(INVALID_PARAMS, "Invalid params: flags are 0 or 1")
+            raise CommandError(INVALID_PARAMS, "Invalid params: flags must be 0 or 1")
         self.db_status()
         fields: list[bytes | None] = [
             str(number).encode() for number in (db_url_index, may_use_db_flag, ignore_retries)
@@ -64,29 +66,31 @@ class Databases(CommandGroup):
 
     @command
     def ul_flush(self) -> str:
-        """Write what has changed to the database now."""
+        """Write pending changes to the database now."""
         return self._await_flush(Kind.FLUSH)
 
     @command
     def ul_sync(self, table_name: str = "location", aor: str = "") -> str:
-        """Compare the database with the table of phones, and mend what differs."""
+        """Compare the database with the in-memory location table and repair any differences."""
         if table_name != "location":
-            raise CommandError(404, "Table not found", "It is called location.")
+            raise CommandError(404, "Table not found", "The only table is location.")
         return self._await_flush(Kind.SYNC)
 
     @command
     def dlg_db_sync(self) -> str:
-        """Load the calls that only the database has."""
+        """Load the dialogs that exist only in the database."""
         return self._await_dialogs(Kind.SYNC_DIALOGS)
 
     @command
     def dlg_restore_db(self) -> str:
-        """Write all calls that are up to the database anew; delete other rows but other nodes'."""
+        """Rewrite all established dialogs to the database and delete the remaining rows, except
+        those of other nodes.
+        """
         return self._await_dialogs(Kind.RESTORE_DIALOGS)
 
     def _await_dialogs(self, kind: Kind) -> str:
         if not self._child.config.dialog.is_stored:
-            raise CommandError(SERVER_ERROR, "Calls are not stored: [dialog] db_mode is none")
+            raise CommandError(SERVER_ERROR, "Dialogs are not stored: [dialog] db_mode is none")
         return self._await_flush(kind)
 
     def _await_flush(self, kind: Kind) -> str:
@@ -99,12 +103,12 @@ class Databases(CommandGroup):
 
         status = self._await(flushed, PATIENCE_S)
         if status is None:
-            raise CommandError(SERVER_ERROR, "The storage process does not answer")
+            raise CommandError(SERVER_ERROR, "The storage process is not responding")
         if status["pending"] or not status["written"]:
             left = f"{status['pending']} records not written"
-            raise CommandError(SERVER_ERROR, f"No database can be used: {left}")
+            raise CommandError(SERVER_ERROR, f"No database is available: {left}")
         return "OK"
 
     def _tell(self, kind: Kind, fields: list[bytes | None]) -> None:
         if not storage_mailbox(self._child).put(encode_question(StorageQuery(kind, 0, 0, fields))):
-            raise CommandError(SERVER_ERROR, "The storage process has too much to do")
+            raise CommandError(SERVER_ERROR, "The storage process is busy: try again")

@@ -34,20 +34,24 @@ class Traces(CommandGroup):
 
     @command
     def trace_start(self, id: str, uri: str, filter: list[str] | None = None) -> str:
-        """Trace to hep:IP:PORT or to the `page`; `filter` is caller=USER, callee=USER or ip=IP."""
+        """Start a SIP trace to hep:IP:PORT, or to the status page with `page`. `filter` is
+        caller=USER, callee=USER or ip=IP.
+        """
         wanted = {"name": _short("id", id), "collector": _collector(uri), **_filters(filter or [])}
         traces = self._traces()
         if id in {CONFIGURED, *(each.name for each in traces)}:
             raise CommandError(REFUSED, "Bad parameter value", "This id is in use.")
         if len(traces) >= bounds.TRACES:
-            raise CommandError(REFUSED, f"There are {len(traces)} traces: end one with trace_stop")
+            raise CommandError(
+                REFUSED, f"The limit of {len(traces)} traces is reached: stop one with trace_stop"
+            )
         ends_at = int(time.time()) + self._child.config.trace.longest_seconds
         self._order({"begin": {**wanted, "ends_at": ends_at}}, lambda: self._named(id) is not None)
         return "OK"
 
     @command
     def trace_stop(self, id: str) -> str:
-        """End a trace that trace_start has begun."""
+        """Stop a trace that was started with trace_start."""
         found = self._named(id)
         if found is None or not found.ends_at:
             raise CommandError(BAD_VALUE, "Bad parameter value", "`trace` lists the traces.")
@@ -56,14 +60,16 @@ class Traces(CommandGroup):
 
     @command
     def trace(self, id: str = "", mode: str = "") -> Any:
-        """List the traces, or one; `mode=off` sends nothing to `[trace] hep` until `mode=on`."""
+        """List all traces or one. `mode=off` pauses tracing to `[trace] hep`, and `mode=on` resumes
+        it.
+        """
         if not mode:
             return self._listing(id)
         configured = self._child.config.trace.hep
         if mode.lower() not in {"on", "off"} or id not in {"", CONFIGURED}:
             raise CommandError(REFUSED, "Bad parameter value", "trace mode should be 'on' or 'off'")
         if configured is None:
-            raise CommandError(REFUSED, "There is no [trace] hep", "`trace_start` begins a trace.")
+            raise CommandError(REFUSED, "[trace] hep is not set", "`trace_start` starts a trace.")
         is_on = mode.lower() == "on"
         self._order({"on": is_on}, lambda: (self._named(CONFIGURED) is not None) == is_on)
         return "OK"
@@ -121,7 +127,9 @@ def _collector(uri: str) -> str:
     given = dict(each.strip().lower().partition("=")[::2] for each in params)
     try:
         if scheme.lower() != "hep" or given.get("version", "3") != "3":
-            raise ValueError("must be as hep:192.0.2.70:9060;transport=tcp, and HEP 3")
+            raise ValueError(
+                "must have the form hep:192.0.2.70:9060;transport=tcp and use HEP version 3"
+            )
         return collector(f"{given.get('transport', 'udp')}:{address}")
     except ValueError as error:
         raise CommandError(INVALID_PARAMS, f"Invalid params: uri {error}") from None
@@ -145,7 +153,9 @@ def _ip(value: str) -> str:
     try:
         return str(ipaddress.ip_address(value.strip("[]"))).partition("%")[0]
     except ValueError:
-        raise CommandError(INVALID_PARAMS, "Invalid params: filter ip is no address") from None
+        raise CommandError(
+            INVALID_PARAMS, "Invalid params: filter ip is not an IP address"
+        ) from None
 
 
 def _party(name: str, value: str) -> str:

@@ -340,8 +340,8 @@ def test_relay_errors_and_timeouts_are_logged(call):
     call.begin(), call.stage.wait(3)
     engine = {"engine": call.engine.name}
     assert [each[1:] for each in call.stage.world.log.events if each[1].startswith("media")] == [
-        ("media engine refuses", engine | {"reason": b"Ran out of ports"}),
-        ("media engine is silent", engine),
+        ("media relay returned an error", engine | {"reason": b"Ran out of ports"}),
+        ("media relay is down", engine),
     ]
 
 
@@ -482,7 +482,7 @@ def test_networks_and_encryption_need_one_offer_per_branch(tmp_path):
 )
 def test_invalid_anchor_media_arguments_raise(tmp_path, words):
     async def policy(request) -> None:
-        with pytest.raises(ValueError, match=r"side speaks|two names|codecs are"):
+        with pytest.raises(ValueError, match=r"media profile must|two interface names|codecs must"):
             anchor(request, *words)
         request.reply(480)
 

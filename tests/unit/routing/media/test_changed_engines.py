@@ -41,7 +41,7 @@ def test_reinvite_fails_over_when_relay_times_out(pair):
     call.stage.world.worker.features[Anchoring].engines.tick()
     assert not first.calls
     said = [event for _, event, _ in call.stage.world.log.events if event.startswith("media")]
-    assert said == ["media engine is silent", "media engine answers again"]
+    assert said == ["media relay is down", "media relay is up again"]
     assert call.stage.world.count("sipherd:media_silences") > 0
     call.ask(call.alice, "BYE")
     call.reply(call.bob, 200, "BYE")

@@ -120,7 +120,7 @@ def test_failed_stop_or_timeout_is_not_logged_as_playback_failure(tmp_path):
     stage.engine.silent = True
     play(media, dialog, b"bob"), stage.wait(1)
     warned = [event for level, event, _ in stage.world.log.events if level != "debug"]
-    assert warned == ["media engine is silent"]
+    assert warned == ["media relay is down"]
 
 
 def test_without_music_parked_caller_is_on_hold(tmp_path):
