@@ -9,6 +9,8 @@ from proxy.dialog.profiles import PARKED
 from proxy.dialog.rejection_sources import (
     DATABASE,
     FAULT,
+    FORBIDDEN_REFER,
+    FORBIDDEN_TARGET,
     GATEWAY,
     LIMIT,
     MEDIA,
@@ -42,6 +44,8 @@ OF_A_REFUSER: Final = {
     MEDIA: "rejected locally: no media relay accepted the call",
     REQUEST: "rejected locally as an invalid request: {said}",
     FAULT: "rejected locally: error in the policy, see the log",
+    FORBIDDEN_TARGET: "rejected locally: forbidden target, {said}",
+    FORBIDDEN_REFER: "REFER rejected locally: {said}",
     POLICY: "rejected locally: {said}",
     LIMIT + PARKED: "rejected locally: the parking slot is occupied",
 }

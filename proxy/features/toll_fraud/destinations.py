@@ -187,7 +187,8 @@ def dialog_may_reach(relay: Relay, target: Target, address: Address) -> bool:
         leg = record.callee(leg_string(dialog.payload, dialog.leg, LEG_TAG)) or Leg()
         to_caller = not dialog.from_caller
         if not record.source or to_caller or leg.destination:
-            if not party_may_reach(relay.worker, record, leg, to_caller, address, method):
+            is_party = party_may_reach(relay.worker, record, leg, to_caller, address, method)
+            if not is_party and not has_party_token(relay):  # a spiral's second pass has tokens
                 return False
             party = record.caller if to_caller else leg
             return method != "INVITE" or not dials(target.uri, party.contact, record.sent_number)
@@ -197,6 +198,11 @@ def dialog_may_reach(relay: Relay, target: Target, address: Address) -> bool:
         return True  # that node checks the next hop
     if lacks_record(relay):
         return method != "REFER" and not dials(target.uri, b"", b"")
+    return has_party_token(relay)
+
+
+def has_party_token(relay: Relay) -> bool:
+    """Return True if our Route certifies that the receiver's side is at a protected address."""
     name = TRUSTED_CALLEE if relay.from_caller else TRUSTED_CALLER
     message = relay.message
     caller_tag = message.from_tag if relay.from_caller else message.to_tag
@@ -235,15 +241,19 @@ def party_may_reach(
         return True
     if not is_protected(worker, seen):
         return False
-    # A carrier may continue a dialog on another of its hosts. A customer's trunk may not do so.
-    is_gateway = _is_gateway_host(worker, host)
-    if (
-        method not in CHARGEABLE
-        or is_gateway
-        or worker.features[ProtectedAddresses].group_of(host) < 0
-    ):
-        return True
-    return are_one_system(worker, host, host_of(address))
+    return method not in CHARGEABLE or may_hand_over(worker, host, host_of(address))
+
+
+def may_hand_over(worker: WorkerContext, party: bytes, other: bytes) -> bool:
+    """Return True if a party at one protected host may continue its dialog at another.
+
+    A carrier may use several hosts, but a customer's PBX must not name the carrier as its Contact.
+    """
+    if _is_gateway_host(worker, party):
+        return not _is_gateway_host(worker, other) or are_one_system(worker, party, other)
+    protected = worker.features[ProtectedAddresses]
+    is_cluster_node = party in protected.peers or protected.group_of(party) < 0
+    return is_cluster_node or are_one_system(worker, party, other)
 
 
 def dials(request_uri: bytes, contact: bytes, number: bytes) -> bool:
@@ -268,7 +278,9 @@ def party_tokens(relay: Relay, caller: bool, callee: bool) -> bytes:
 
 def party_token(relay: Relay, name: bytes, caller_tag: bytes) -> bytes:
     """Return one such parameter, signed for this dialog."""
-    return name + relay.worker.signer.route_cookie(relay.message.call_id, caller_tag, name)
+    return name + relay.worker.signer.route_cookie(
+        relay.message.call_id, caller_tag, name + relay.did
+    )
 
 
 # -- requests that the server originates -----------------------------------------------------------

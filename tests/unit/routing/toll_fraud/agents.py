@@ -175,7 +175,7 @@ class Agent:
             return
         to, status = values(message, "To")[0], 202 if message.method == "REFER" else 200
         if not message.to_tag:
-            to += f";tag=t{self.host}"
+            to += f";tag=t{self.host}-{message.from_tag.decode()}"
         if message.method == "INVITE" and not message.to_tag:
             status, remote = self.status, values(message, "From")[0]
             call = Call(self, message.call_id.decode(), to, remote, contact_in(message))

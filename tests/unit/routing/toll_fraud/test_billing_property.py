@@ -107,7 +107,7 @@ class Play:
         """Compare the INVITEs that the carrier received with the CDRs."""
         site, payers = self.site, {}
         for agent, number in self.numbers.items():
-            payers[number] = agent.aor.removeprefix("sip:") if agent.domain else agent.host
+            payers[number] = agent.user or agent.host  # a user has an account in both domains
         invites = [m for m in site.carrier.requests("INVITE") if m.uri.user.decode() in payers]
         calls = Counter(invite.uri.user.decode() for invite in invites if not invite.to_tag)
         begun = {(invite.call_id, invite.uri.user) for invite in invites if not invite.to_tag}
@@ -116,13 +116,15 @@ class Play:
         cdrs = [cdr for cdr in site.cdrs() if cdr["destination"] == f"{CARRIER}:5060"]
         for number, times in calls.items():
             billed = [cdr["billed_to"] for cdr in cdrs if cdr["number"] == number]
-            assert billed == [payers[number]] * times, number
+            assert [str(each).partition("@")[0] for each in billed] == [payers[number]] * times, (
+                number
+            )
         assert all(cdr["billed_to"] for cdr in cdrs)
         assert site.kit.count("sipherd:internal_errors") == 0
         return calls.total()
 
 
-@pytest.mark.parametrize("first", range(0, 60, SEEDS_PER_TEST))
+@pytest.mark.parametrize("first", range(0, 120, SEEDS_PER_TEST))
 def test_carrier_calls_are_billed_to_the_party_that_caused_them(tmp_path, first):
     calls = 0
     for seed in range(first, first + SEEDS_PER_TEST):

@@ -169,6 +169,19 @@ def test_carrier_call_is_not_reused_for_another_number(site, tag):
     assert site.carrier.numbers() == [LANDLINE]
 
 
+def test_contact_of_a_pbx_does_not_lead_to_the_carrier(site):
+    site.pbx.dial(BOB, contact=AT_CARRIER)
+    assert site.bob.calls[0].send("INVITE") == 403
+    assert premium_requests(site) == []
+
+
+def test_carrier_continues_a_dialog_on_another_of_its_hosts(site):
+    second = Agent(site, TRUSTED)
+    site.carrier.response_contact = second.contact
+    assert site.alice.dial(LANDLINE).send("INVITE") == 200
+    assert len(second.requests("INVITE")) == 1
+
+
 def test_untracked_carrier_calls_keep_their_reinvites(tmp_path):
     site = Site(tmp_path, DEFAULT, tracked=False)
     outgoing = site.alice.dial(f"sip:{LANDLINE}@{CARRIER}")
