@@ -26,7 +26,7 @@ from loadtests.machine.ports import free_port
 from loadtests.nodes.servers import Sipherd, json_line
 from loadtests.phones.generating import build
 from loadtests.results.command import measure, options
-from loadtests.results.picture import Course, Second, draw
+from loadtests.results.picture import ControllerState, Second, draw
 
 EVENTS = ("challenged", "resent", "told_to_wait", "timed_out")
 SETTINGS = """
@@ -82,9 +82,9 @@ def seconds_of(course: Path) -> list[dict[str, Any]]:
     return [json.loads(line) for line in lines if line.endswith("}")]
 
 
-def drawn(seconds: list[dict[str, Any]]) -> Course:
+def drawn(seconds: list[dict[str, Any]]) -> ControllerState:
     """Convert the per-second records for charting, counting registrations as operations."""
-    return Course(
+    return ControllerState(
         [
             Second(
                 each["at"],

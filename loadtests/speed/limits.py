@@ -20,7 +20,7 @@ from pathlib import Path
 
 from loadtests.results.command import options
 from proxy.limits import algorithms
-from proxy.limits.feedback import Course, Gains, step
+from proxy.limits.feedback import ControllerState, Gains, step
 from proxy.limits.source import source_of
 from proxy.shm import pipe_view
 from proxy.shm.pipe_layout import Timing
@@ -54,7 +54,7 @@ def offer(pipes: Pipes, algorithm: int, limit: int, rate: float, until: int, log
 
 def surroundings(pipes: Pipes, times: int, until: int) -> None:
     """Feed the rate limiter load samples five times per second, as the timekeeper does."""
-    course = Course()
+    course = ControllerState()
     while (now := now_ms()) < until:
         admitted = sum(pipe.counter for pipe in pipe_view.listing(pipes, now))
         load = min(admitted / 2_000, 1.0)

@@ -1,100 +1,114 @@
-"""What the frames between nodes say, apart from records: each kind's body to a value and back.
+"""Cluster protocol messages: encoding and decoding of each frame body, except records.
 
-Every decoder reads the fields it knows, checks each number, and skips what follows.
+Every decoder reads the fields that it knows, validates each number and skips the rest.
 
-A node asks each peer it can reach for its changes and repeats that each 500 ms until it is
-answered. The greeting stays the same meanwhile, so that an answer counts however long it takes.
+A node sends HELLO to each reachable peer to subscribe to its changes, and retransmits it every 500
+ms until WELCOME arrives. The HELLO ID stays the same, so a late response still counts.
 
-HELLO (1): `u64` greeting, a number that names this question · `u64` epoch of the peer whose
-changes we have, 0 when we lack something of it · `u64` position up to which we have them · `u64`
-our wall clock in milliseconds · `u16` number of tables · `u8` each, ascending · 16 bytes mark of
-our secret · `u8` 1: we know dids in OpenSIPS' form. As long as a node in reach does not, new calls
-get one in the form that 0.1.0 knows. · `u8` 1: we take part in dividing the places of gateways. ·
-`u8` number of later tables · `u8` each. Those are told, and are in the sums, while every node in
-reach knows them; so nobody else notices them.
+HELLO (1):
 
-Nodes with other tables do not talk: both have a cluster for each set of tables they share. Nor do
-nodes with other secrets: they could hold each other's calls, and would refuse them, for branches
-and route cookies are made with it. The mark is the first half of HMAC-SHA-256 over `sipherd:
-which secret a node has` and the `u16` cluster; the key is BLAKE2b-256 of the secret of `[node]`.
-A HELLO that ends before it is of an earlier version, and nothing is asked of that one. A HELLO
-that does not fit is counted (`hellos_refused`) and not answered: each of the two stays in
-GREETING towards the other, unsynced, and says why in its status and, once a minute, in the log.
-Beats and sharing tags go on, so that one of them acts all the same.
+    u64       HELLO ID
+    u64       the peer's epoch for which we have its changes; 0 if we lack some
+    u64       position up to which we have them
+    u64       our wall clock in milliseconds
+    u16       number of tables, then one u8 each, ascending
+    16 bytes  fingerprint of our secret
+    u8        1 if we support dialog IDs in OpenSIPS' format
+    u8        1 if we take part in gateway channel quotas
+    u8        number of optional tables, then one u8 each
 
-WELCOME (2): `u64` greeting · `u64` position from which our changes come · `u8` resumed. It
-resumes when the epoch is ours and the position is still in our backlog; else the changes come
-from now on, and the peer has to compare. With greeting 0, which nobody asked: changes come from
-this position; compare, unless it is where you are. A node sends it to a peer that has fallen
-behind its backlog, and to one that has been in reach for a second without a HELLO: that one has
-not noticed that it was out of reach. While no change is under way, it is repeated each second
-until an ACK of that position says `whole`.
+While any reachable node lacks support for OpenSIPS' dialog IDs, new calls get IDs in the format of
+version 0.1.0. An optional table is replicated and included in the digests only while every
+reachable node supports it, so older nodes never see it.
 
-Empty: it stays. DATA is taken in CATCHING_UP and FOLLOWING only. The table is in
-`proxy/cluster/link.py`.
+Nodes with different tables do not replicate: they need one cluster for each set of tables that they
+share. Nor do nodes with different secrets: they would store each other's calls but reject their
+requests, because branches and route cookies derive from the secret. The fingerprint is the first
+half of HMAC-SHA-256 over `sipherd: which secret a node has` and the `u16` cluster ID; the key is
+BLAKE2b-256 of the `[node]` secret. A HELLO that ends before the fingerprint is from an earlier
+version, and its secret is not checked. A mismatching HELLO is counted (`hellos_refused`) and gets
+no response. Both nodes stay in GREETING, unsynced, and give the reason in their status and once a
+minute in the log. Heartbeats and sharing tags continue, so that one node is still active.
 
-DATA (3): the sequence is the position where this batch ends · `u64` the position it follows ·
-records. It holds the *present* state of every record that changed between the two, each once: the
-backlog knows keys, not values. The receiver, at position P, takes it when `follows <= P < ends`,
-and is then at `ends`; when `ends <= P` it has it already; when `follows > P` something is
-missing, and it asks to go back.
+WELCOME (2): `u64` HELLO ID · `u64` position from which our changes follow · `u8` resumed. The
+stream resumes if the epoch is ours and the position is still in our backlog. Otherwise it starts at
+the current position, and the peer must resynchronize.
 
-ACK (4): the sequence is the receiver's position, *after its commit* · `u64` the epoch of those
-changes · `u16` credit · `u8` gap · `u8` whole. At most `credit` frames (32) are under way without
-one. `whole` says that nothing older is missing either (FOLLOWING). With `gap` the sender goes
-back to that position, at most once in 100 ms, and takes the receiver for one that is not `whole`
-until it says so again. What is not acknowledged within 400 ms is sent again, each time after
-twice as long, up to 2 s.
+An unsolicited WELCOME has HELLO ID 0 and means: changes follow from this position; resynchronize
+unless you are already there. It goes to a peer that has fallen behind the backlog, and to a peer
+that has been reachable for a second without sending HELLO (it has not noticed the outage). While no
+change is in flight, it is repeated every second until an ACK for that position has the `synced`
+flag.
 
-A node that has a table switched off is never `whole`, and its `stable` stands still: all nodes
-keep their tombstones as if it were away, until it has compared again.
+DATA is accepted only in CATCHING_UP and FOLLOWING. The state table is in `proxy/cluster/link.py`.
 
-A sender remembers its last 65,536 changes. A peer that is further behind, or a change ring that
-was overrun, is answered with WELCOME 0. A slow peer costs its sender no memory beyond this, and
-no worker ever waits for one.
+DATA (3): the sequence is the batch's end position · `u64` the position that it follows · records.
+The batch holds the *current* state of every record changed between the two positions, once each,
+because the backlog stores keys rather than values. A receiver at position P applies it if `follows
+<= P < end` and moves to `end`. If `end <= P`, it is a duplicate. If `follows > P`, there is a gap
+and the receiver requests a retransmission.
 
-A change of our edge may be in a record before its note has been read, and a peer's change of the
-same record may come just then. What the two make together has then something that the peers have
-not been told: it is told like any change.
+ACK (4): the sequence is the receiver's position *after its commit* · `u64` epoch of those changes ·
+`u16` credit · `u8` gap · `u8` synced. At most `credit` frames (32) are unacknowledged. `synced`
+means that no older change is missing either (FOLLOWING). On `gap` the sender rewinds to that
+position, at most once in 100 ms, and treats the receiver as unsynced until it says otherwise.
+Unacknowledged frames are retransmitted after 400 ms; the timeout doubles up to 2 s.
 
-BEAT (10), each 250 ms to every peer, whatever else is sent, and at once when one is heard that
-was not; the sequence counts them:
+A node with a disabled table never reports `synced`, and its `stable` time stops. All nodes keep
+their tombstones as if it were down, until it has resynchronized.
 
-`u64` wall clock in milliseconds · `u64` stable: what changed here before this moment of our clock
-is at every node · `u64` root · `u64` our position · `u8` has a baseline · `u8` is a seed · `u16`
-snapshots given and waited for · `u8` takes part (0 when an operator has taken it out) · `u16`
-number of neighbours, each `u16` node, `u8` it hears us too · `u16` number of tags, each `u64`
-epoch, `u16` holder, `u8` bytes of the name, name.
+A sender keeps its last 65,536 changes. If a peer is further behind, or the change ring overflows,
+it sends WELCOME with ID 0. A slow peer costs the sender no further memory and never blocks a
+worker.
 
-A node not heard for 1500 ms is down. A way to it works when both hear each other; else the
-lowest-numbered node that is in reach and reaches it is the next hop. BYE (12): the sender leaves,
-do not wait. `u8` 1: it takes no calls any more.
+A peer's change can arrive after a local change to the same record but before that change's ring
+entry is read. The merged record then contains data that the peers have not received, so it is
+replicated like any other change.
 
-COUNTS (11): the sequence rises with each round · `u16` number (at most 1024), each `u64` count,
-`u8` kind (1 profile, 2 pipe), `u8` bytes of the name, name.
+BEAT (10) is the heartbeat. It goes to every peer every 250 ms regardless of other traffic, and at
+once when a peer comes back. The sequence counts heartbeats.
 
-Counts are absolute: what changed, each 200 ms; all, and once more what has become 0, each 5 s,
-and at once when a node comes into reach or was started anew. Of one name the highest sequence of
-the highest epoch holds. A count that is not repeated for 10 s is no longer counted, and none of a
-node that left is. The cluster's count is the sum over the nodes. The name of a profile's count is
-the profile, a zero byte, and the value; it is told only in clusters without the table of dialogs,
-and only for the calls that the teller acts for.
+    u64  wall clock in milliseconds
+    u64  stable: local changes before this time of our clock have reached every node
+    u64  root digest
+    u64  our position
+    u8   has a baseline
+    u8   is a seed
+    u16  snapshots being served or deferred
+    u8   enabled (0 if an operator has disabled the node)
+    u16  number of neighbours; each: u16 node, u8 the link is two-way
+    u16  number of sharing tags; each: u64 epoch, u16 holder, u8 name length, name
 
-PLACES (13) and ALLOT (14) divide the places on gateways; see `quota_messages.py`.
+A node is down after 1500 ms without a heartbeat. A direct route needs two-way connectivity;
+otherwise the next hop is the reachable node with the lowest ID that reaches the destination.
 
-ROWS (20): what storage processes tell each other of provisioned rows; see
+BYE (12): the sender is leaving, so do not wait for the timeout. `u8` 1 if it accepts no more calls.
+
+COUNTS (11): the sequence increases with each round · `u16` number of entries (at most 1024); each:
+`u64` count, `u8` kind (1 profile, 2 pipe), `u8` name length, name.
+
+Counts are absolute. Changed counts are sent every 200 ms. All counts, including those that fell to
+0, are sent every 5 s, and at once when a node becomes reachable or restarts. For each name, the
+highest sequence of the highest epoch wins. A count expires after 10 s without a refresh, or when
+its node leaves. The cluster's count is the sum over all nodes. A profile count is named by the
+profile, a zero byte and the value. It is sent only in clusters that do not replicate dialogs, and
+covers only the calls for which the sender is active.
+
+PLACES (13) and ALLOT (14) distribute gateway channel quotas; see `PlacesTold` and `Allotting`.
+
+ROWS (20): messages between storage processes about provisioned rows; see
 `proxy/storage/row_messages.py`.
 
-EVENT (21): something that happened to a phone or a call, as `proxy/shm/history.py` encodes it.
+EVENT (21): a registration or call event, encoded by `proxy/shm/history.py`.
 
-STRAY (22): a datagram for a request that is under way at the receiver; see
+STRAY (22): a datagram for a transaction in progress on the receiving node; see
 `workers/runtime/anycast_messages.py`.
 
-COPY (23): a datagram alone. A request: it is under way at the sender. A response: the sender does
-not need it, and the receiver may have sent the same request.
+COPY (23): a bare datagram. A request means that the sender is processing it. A response means that
+the sender does not need it and that the receiver may have forwarded the same request.
 
-AUTH_DROP (24): drop cached credentials. It is repeated until AUTH_DROP_ACK (25) returns the same
-body; see `workers/clusterer/credential_sync.py`.
+AUTH_DROP (24): drop cached credentials. It is retransmitted until AUTH_DROP_ACK (25) returns the
+same body; see `workers/clusterer/credential_sync.py`.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Runs the coroutines of a policy, without an event loop.
 
-A policy is a coroutine that nobody but its own request drives. It is run to its next await and
-resumed when that is there. Work without a request is driven the same way.
+Each request drives its own coroutine: it runs until the next await, and resumes when the awaited
+result arrives. Timers and password lookups, which have no request, are driven the same way.
 """
 
 from __future__ import annotations

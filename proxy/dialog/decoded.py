@@ -105,7 +105,7 @@ class DialogRecord:
     # From and To URIs as forwarded, if they were rewritten
     mangled_from_uri: bytes = text(at.MANGLED_FROM)
     mangled_to_uri: bytes = text(at.MANGLED_TO)
-    media: bytes = later(b"media")  # media relay state of the call (proxy/routing/media)
+    media: bytes = later(b"media")  # media relay state of the call (proxy/features/media)
     heard: bytes = later(b"heard")  # JSON: RTP statistics per party, set when the call has ended
     variables: dict[bytes, bytes] = field(default_factory=dict)
     profiles: Pairs = field(default_factory=list)

@@ -1,4 +1,4 @@
-"""The controller of FEEDBACK pipes: how much to refuse so that the load comes to its target."""
+"""The PID controller of FEEDBACK pipes, which sets the drop rate to reach a target CPU load."""
 
 from __future__ import annotations
 
@@ -8,35 +8,37 @@ DROP_ALL: Final = 10_000  # drop rates are in hundredths of a percent
 
 
 class Gains(NamedTuple):
-    """What the controller makes of the error, its sum and its change, in percent per unit."""
+    """The integral, proportional and derivative gains, in percent per unit of error."""
 
     ki: float = -25.0
     kp: float = 0.0
     kd: float = 0.0
 
 
-class Course(NamedTuple):
-    """What the controller remembers between two steps."""
+class ControllerState(NamedTuple):
+    """The controller state between two steps: the integral and the last error."""
 
     total: float = 0.0
     last: float = 0.0
 
 
-def step(gains: Gains, target: float, load: float, course: Course) -> tuple[int, Course]:
-    """The drop rate for the next second; `target` and `load` are shares of the machine, 0 to 1.
+def step(
+    gains: Gains, target: float, load: float, state: ControllerState
+) -> tuple[int, ControllerState]:
+    """Return the next drop rate and state; `target` and `load` are CPU fractions from 0 to 1.
 
-    The sum does not grow above zero: an idle hour must not have to be made good by a busy one. Nor
-    does it fall further than "refuse everything" takes, so that it recovers at once.
+    The integral is clamped to prevent windup: it stays at or below zero, so that idle time earns
+    no credit, and above the value that drops everything, so that the controller recovers at once.
     """
     error = target - load
-    total = min(0.0, course.total + error) if course.total < 0 or error < 0 else course.total
+    total = min(0.0, state.total + error) if state.total < 0 or error < 0 else state.total
     if gains.ki < 0:
         total = max(total, 100.0 / gains.ki)
-    percent = gains.kp * error + gains.ki * total + gains.kd * (error - course.last)
-    return round(min(max(percent, 0.0), 100.0) * DROP_ALL / 100), Course(total, error)
+    percent = gains.kp * error + gains.ki * total + gains.kd * (error - state.last)
+    return round(min(max(percent, 0.0), 100.0) * DROP_ALL / 100), ControllerState(total, error)
 
 
-def resume(gains: Gains, drop_rate: int) -> Course:
-    """Where a controller goes on that has lost its memory: from the drop rate in force."""
+def resume(gains: Gains, drop_rate: int) -> ControllerState:
+    """Return the state that continues from the current drop rate after a restart."""
     percent = drop_rate * 100 / DROP_ALL
-    return Course(percent / gains.ki if gains.ki < 0 else 0.0)
+    return ControllerState(percent / gains.ki if gains.ki < 0 else 0.0)

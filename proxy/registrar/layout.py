@@ -62,7 +62,7 @@ PUSH: Final = b"push"  # push token: provider, param and prid (push.py)
 REGISTERED_FROM: Final = b"registered_from"  # hosts that the REGISTER passed (provenance.py)
 
 # Values of `Target.provenance`: who supplied a target's URI. 0: the policy or the operator, or it
-# leads to where the user agent was seen. All others are checked by proxy/routing/toll_fraud.
+# leads to where the user agent was seen. All others are checked by proxy/features/toll_fraud.
 BINDING_URI: Final = 1  # the Contact or Path of a REGISTER
 REFERRED: Final = 2  # a 3xx Contact, a Refer-To, or the Contact of a call pickup
 IN_DIALOG: Final = 4  # Request-URI and Route of an in-dialog request with our signed Route

@@ -1,7 +1,7 @@
-"""Where the REGISTER of a binding came from, for bindings that do not lead back to their source.
+"""The source hosts of a REGISTER, stored for bindings that do not lead back to their source.
 
 The proxy needs this to decide whether a Contact or a Path may lead to a gateway
-(proxy/routing/toll_fraud). Most bindings are reached at the source of their REGISTER and store
+(proxy/features/toll_fraud). Most bindings are reached at the source of their REGISTER and store
 nothing.
 """
 

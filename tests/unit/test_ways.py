@@ -28,7 +28,9 @@ from workers.testing.policy_kit import PolicyKit
 from workers.udp.revision import Revision
 
 ROOT = Path(__file__).resolve().parents[2]
-WAYS = (ROOT / "ARCHITECTURE.md").read_text().partition("\n## Code paths\n")[2].partition("\n## ")[0]
+WAYS = (
+    (ROOT / "ARCHITECTURE.md").read_text().partition("\n## Code paths\n")[2].partition("\n## ")[0]
+)
 STEP = re.compile(r"^- `(.+?)` \(`(.+?)`\): ", re.MULTILINE)
 
 pytestmark = pytest.mark.skipif(

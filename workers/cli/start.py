@@ -65,7 +65,7 @@ def serve(config: Config, specs: list[ChildSpec]) -> int:
     try:
         resources = adopt(config, state, manager, config.node.runtime_dir)
         family = adopt_family(state, specs)
-    except Exception as error:  # noqa: BLE001 - whatever it is, there is somebody to go on
+    except Exception as error:  # noqa: BLE001 - after any error, the previous version must resume
         reason = str(error) if isinstance(error, SipherdError) else repr(error)
         give_back(reason, manager.environment)
     upgrade_state.accept(state, os.environ)

@@ -263,7 +263,7 @@ class RevisionFollower:
                 self._candidate = copy.copy(child)
                 self._candidate.config, self._candidate.script = revision.config, revision.script
             self._commit = child.prepare(self._candidate)
-        except Exception as error:  # noqa: BLE001 - whatever it is, the old revision goes on
+        except Exception as error:  # noqa: BLE001 - after any error, the old revision stays in use
             child.log.error("cannot apply configuration", error=repr(error))
             self._is_open = False
         if self._commit is not None or not self._is_open:

@@ -63,7 +63,7 @@ def forget_all(child: Child, answers: AnswerCache) -> None:
 
 
 def drop_on_peers(child: Child, user: str, realm: str, is_removed: bool) -> bool:
-    """Have all other nodes drop cached credentials; return False if the clusterer is overloaded."""
+    """Tell all peers to drop cached credentials; return False if the clusterer is overloaded."""
     if child.clusterer is None:
         return True
     body = orjson.dumps(tuple(CacheDrop(user, realm, is_removed, wall_ms())))

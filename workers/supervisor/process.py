@@ -172,7 +172,7 @@ class Supervisor:
             try:
                 self._turn()
                 self._faults = 0
-            except Exception as error:  # noqa: BLE001 - whatever it is, nobody could take our place
+            except Exception as error:  # noqa: BLE001 - nothing would restart the supervisor
                 self._survive(error)
         return self.life.exit_status
 

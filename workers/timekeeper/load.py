@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from proxy.limits import algorithms, counters
-from proxy.limits.feedback import Course, resume, step
+from proxy.limits.feedback import ControllerState, resume, step
 from proxy.shm import pipe_view
 from workers.runtime.child import Child
 from workers.runtime.log_levels import FIRST_WORKER_ROW
@@ -58,7 +58,7 @@ class LoadGauge:
         self._load = 0.0
         self._load_at = 0.0
         self._expire_at = 0.0
-        self._courses: dict[bytes, Course] = {}
+        self._courses: dict[bytes, ControllerState] = {}
         self.is_wanted = False
 
     def tick(self, now: float) -> None:
@@ -87,7 +87,7 @@ class LoadGauge:
     def feed_back(self, load: float, now_ms: int) -> None:
         """Run one controller step for each FEEDBACK pipe and set its drop rate."""
         gains = pipe_view.gains(self._pipes)
-        courses: dict[bytes, Course] = {}
+        courses: dict[bytes, ControllerState] = {}
         for pipe in pipe_view.listing(self._pipes, now_ms, algorithms.FEEDBACK):
             course = self._courses.get(pipe.name) or resume(gains, pipe.drop_rate)
             rate, courses[pipe.name] = step(gains, pipe.limit / 100, load, course)

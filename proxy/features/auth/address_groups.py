@@ -42,6 +42,7 @@ class AddressGroups(Feature):
 
     def __init__(self) -> None:
         self.entries: list[AddressRow] = []
+        self.revision = 0  # incremented whenever `entries` changes
         self.bad_rows = 0
         self.mistakes: list[str] = []  # error messages for the first invalid rows
         # (version, prefix length) -> network number -> entries; longest prefixes first
@@ -78,7 +79,8 @@ class AddressGroups(Feature):
             entries.append(entry)
             networks = prefixes.setdefault((entry.mask, version), {})
             networks.setdefault(number, []).append(entry)
-        self.entries, self.bad_rows, self.mistakes = entries, bad, mistakes
+        self.entries[:], self.bad_rows, self.mistakes = entries, bad, mistakes
+        self.revision += 1
         self._prefixes = [
             (version, mask, networks)
             for (mask, version), networks in sorted(prefixes.items(), reverse=True)

@@ -189,7 +189,7 @@ async def accept(
 
 
 async def payer(request: ProxyRequest) -> User | None:
-    """At whose expense the new call is: a user of ours, who shows his password if there is [auth].
+    """Return the local user who pays for the new call, authenticated if [auth] is enabled.
 
     None for a gateway or a trusted address, which is judged by its address as for any call. With
     [auth] any other sender is rejected.

@@ -47,9 +47,9 @@ async def follow(request: ProxyRequest, outcome: Outcome | Tried, at_most: int) 
 async def go_to(
     request: ProxyRequest, place: bytes, owner: bytes, why: bytes, at_most: int
 ) -> Outcome | Tried:
-    """Let the policy decide about another address, as a call by `owner`, whose binding redirected.
+    """Run the policy for a 3xx target, as a call by `owner`, whose binding sent the 3xx.
 
-    Where that comes to nothing, the request is again what it was.
+    If that call fails, the request is restored to its earlier state.
     """
     relay, before, forwarder = request.relaying, request.outcome, request.forwarder
     uri, changes, message = relay.request_uri, relay.changes, before_engines(request)

@@ -1,4 +1,4 @@
-"""When a URI that a user agent supplied may lead to a protected address (protected.py).
+"""The rules by which a URI from a user agent may lead to a protected address (protected.py).
 
 `Target.provenance` says where the URI came from. A target that the policy built is not checked.
 
@@ -100,7 +100,7 @@ def address_in_uri(uri: bytes) -> Address | None:
 
 
 def mark_referred(relay: Relay, target: Target) -> None:
-    """Have `target` checked unless the policy replaced the host of the 3xx Contact or Refer-To."""
+    """Mark `target` for checking, unless the policy replaced the 3xx or Refer-To host."""
     if not target.provenance and host_in(target.uri) == host_in(relay.referred_uri):
         target.provenance = REFERRED
 

@@ -97,7 +97,7 @@ def is_reached_at(worker: WorkerContext, binding: Target, host: bytes) -> bool:
         hop = b"sip:" + binding.received if binding.received else binding.uri
     if host_in(hop) != host:
         return False
-    # Anybody can register a Contact or a Path at a gateway's address.
+    # Any user can register a Contact or a Path at a gateway's address.
     address = address_in_uri(hop)
     return not binding.provenance or address is None or not is_protected(worker, address)
 

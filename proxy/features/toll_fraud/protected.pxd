@@ -8,7 +8,8 @@ cdef class ProtectedAddresses:
     cdef readonly object table
     cdef public object gateways
     cdef readonly frozenset peers
-    cdef object _rows
+    cdef list _entries
+    cdef long long _revision
     cdef dict _groups
     @cython.locals(host=bytes)
     cpdef bint contains(self, Identity identity, Address address) except -1

@@ -30,7 +30,8 @@ class ProtectedAddresses:
         self.table = table
         self.gateways: Any = None  # set by the gateways feature, which imports this one
         self.peers: frozenset[bytes] = frozenset()
-        self._rows: object = None  # the entries of `table` for which `_groups` is valid
+        self._entries = table.entries  # updated in place, so testing it needs no attribute lookup
+        self._revision = -1  # of `table`, for which `_groups` is valid
         self._groups: dict[bytes, int] = {}
 
     def attach_hooks(self, features: Features) -> None:
@@ -48,15 +49,14 @@ class ProtectedAddresses:
             return True
         if address.port in identity.ports and (host, address.port) in identity.hosts:
             return True
-        return host in self.peers or self.group_of(host) >= 0
+        return (len(self.peers) > 0 and host in self.peers) or self.group_of(host) >= 0
 
     def group_of(self, host: bytes) -> int:
         """Return the group of a host in the `address` table, on any port; -1 if it has none."""
-        rows = self.table.entries
-        if not rows:
+        if not self._entries:
             return -1
-        if rows is not self._rows or len(self._groups) >= CACHED_HOSTS:
-            self._rows, self._groups = rows, {}
+        if self.table.revision != self._revision or len(self._groups) >= CACHED_HOSTS:
+            self._revision, self._groups = self.table.revision, {}
         group = self._groups.get(host)
         if group is None:
             row = self.table.check(ANY_GROUP, host.decode("ascii", "replace"))

@@ -1,4 +1,4 @@
-"""Who may send a REFER when `[auth]` is enabled.
+"""The rules for the sender of a REFER when `[auth]` is enabled.
 
 A phone follows a REFER with its owner's credentials, and a gateway at the provider's expense. So
 the sender must be a gateway, a trusted address or a local user, and a user may send one to the

@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from proxy.limits.algorithms import FEEDBACK, SBT, number_of
-from proxy.limits.feedback import DROP_ALL, Course, Gains, resume, step
+from proxy.limits.feedback import DROP_ALL, ControllerState, Gains, resume, step
 from proxy.limits.overload import (
     ADMIT,
     DROP,
@@ -286,7 +286,7 @@ LOADS = st.floats(0, 1)
 
 
 def test_ten_percent_overload_adds_2_5_percent_drop_rate_per_second():
-    course, rates = Course(), []
+    course, rates = ControllerState(), []
     for _ in range(4):
         rate, course = step(Gains(), 0.5, 0.6, course)
         rates.append(rate)
@@ -294,7 +294,7 @@ def test_ten_percent_overload_adds_2_5_percent_drop_rate_per_second():
 
 
 def test_load_below_the_target_drops_nothing_and_causes_no_windup():
-    course = Course(-0.01)  # left from a slight earlier overload
+    course = ControllerState(-0.01)  # left from a slight earlier overload
     for _ in range(1000):
         rate, course = step(Gains(), 0.9, 0.1, course)
         assert rate == 0
@@ -302,14 +302,14 @@ def test_load_below_the_target_drops_nothing_and_causes_no_windup():
 
 
 def test_second_gain_is_proportional_and_third_is_derivative():
-    assert step(Gains(0.0, -50.0, 0.0), 0.5, 0.7, Course(-0.3, -0.1))[0] == 1_000
+    assert step(Gains(0.0, -50.0, 0.0), 0.5, 0.7, ControllerState(-0.3, -0.1))[0] == 1_000
     gains = Gains(0.0, 0.0, -100.0)
-    rate, course = step(gains, 0.5, 0.6, Course())
+    rate, course = step(gains, 0.5, 0.6, ControllerState())
     assert (rate, step(gains, 0.5, 0.6, course)[0]) == (1_000, 0)
 
 
 def test_controller_recovers_at_once_from_dropping_everything():
-    course = Course()
+    course = ControllerState()
     for _ in range(1000):
         rate, course = step(Gains(), 0.1, 1.0, course)
     assert rate == DROP_ALL
@@ -318,7 +318,7 @@ def test_controller_recovers_at_once_from_dropping_everything():
 
 @given(st.lists(LOADS, max_size=60), LOADS, st.floats(-1e6, 1e6), st.floats(-1e6, 1e6))
 def test_drop_rate_stays_in_range_for_any_gains(loads, target, ki, kp):
-    course = Course()
+    course = ControllerState()
     for load in loads:
         rate, course = step(Gains(ki, kp, 0.0), target, load, course)
         assert 0 <= rate <= DROP_ALL
@@ -326,7 +326,7 @@ def test_drop_rate_stays_in_range_for_any_gains(loads, target, ki, kp):
 
 def test_a_controller_settles_where_the_load_is_on_target():
     """The load follows what is admitted; the offered load is twice the target."""
-    course, rate = Course(), 0
+    course, rate = ControllerState(), 0
     for _ in range(200):
         rate, course = step(Gains(), 0.5, 1.0 - rate / DROP_ALL, course)
     assert abs(rate - DROP_ALL / 2) < 200
@@ -335,7 +335,7 @@ def test_a_controller_settles_where_the_load_is_on_target():
 def test_restarted_timekeeper_resumes_the_current_drop_rate():
     gains = Gains()
     assert step(gains, 0.5, 0.5, resume(gains, 4000))[0] == 4000
-    assert resume(Gains(0.0), 4000) == resume(Gains(25.0), 4000) == Course()
+    assert resume(Gains(0.0), 4000) == resume(Gains(25.0), 4000) == ControllerState()
 
 
 # -- rates ------------------------------------------------------------

@@ -6,12 +6,12 @@ from importlib.util import find_spec
 
 import pytest
 
-from loadtests.results.picture import Course, Second, draw, percentile
+from loadtests.results.picture import ControllerState, Second, draw, percentile
 from loadtests.results.samples import Sample, growth, growths
 
 
-def run() -> Course:
-    course = Course()
+def run() -> ControllerState:
+    course = ControllerState()
     for number in range(100):
         course.note(0.2, float(number), failed=number == 7)
     course.note(3.9, 5.0, failed=True)
