@@ -96,9 +96,10 @@ def clone(tmp_path_factory: pytest.TempPathFactory) -> Callable[[str], Path]:
     def make(name: str) -> Path:
         folder = place / name
         (folder / "proxy").mkdir(parents=True)
-        (folder / "workers").mkdir()
+        (folder / "workers/system").mkdir(parents=True)
         for file in (
-            *("setup.py", "workers/__init__.py", "workers/system/version.py"),
+            *("setup.py", "workers/__init__.py"),
+            *("workers/system/__init__.py", "workers/system/version.py"),
             *("proxy/cold_paths.h", "proxy/shared_code.pyx"),
         ):
             shutil.copy(ROOT / file, folder / file)

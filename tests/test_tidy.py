@@ -22,7 +22,6 @@ LONG_LINES = {  # files that ruff does not check
     "proxy/versions/hlc.pxd": 1,
     "proxy/registrar/binding.pxd": 1,
     "proxy/registrar/record.pxd": 1,
-    "proxy/shm/arena.pxd": 1,
     "proxy/shm/arena.pyx": 3,
     "proxy/shm/slabs.pxd": 2,
     "proxy/transaction/layer.pxd": 3,

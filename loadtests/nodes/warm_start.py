@@ -43,7 +43,7 @@ START_S = 90.0  # a program may have to be compiled first
 def main() -> None:
     """Serve requests on stdin: start a program and print its PID, or print an exit status."""
     choose_form()
-    from workers import cli, start  # noqa: F401
+    from workers.cli import command_line, start  # noqa: F401
     from workers.settings.policy_script import compile_script, run_script
     from workers.settings.script_lint import refuse_forgotten
     from workers.settings.value_types import Section

@@ -28,7 +28,7 @@ class Second:
 
 
 @dataclass
-class ControllerState:
+class Course:
     """The per-second statistics of a run. Raw samples are kept only for the current second."""
 
     seconds: list[Second] = field(default_factory=list)
@@ -64,7 +64,7 @@ class Panel:
     bars: bool = False
 
 
-def draw(course: ControllerState, path: Path, title: str) -> None:
+def draw(course: Course, path: Path, title: str) -> None:
     """Draw rate, latency, failures and other events over time as a PNG file."""
     at = [each.at for each in course.seconds]
     latencies = {

@@ -46,7 +46,7 @@ class Office:
 
     def __init__(self, folder: Path, who: str) -> None:
         text = (EXAMPLES.parent / "routing.py").read_text()
-        before = "    # Later requests of a dialog"
+        before = "    # Forward in-dialog requests"
         assert before in text
         (folder / "routing.py").write_text(text.replace(before, PICK_UP + before))
         self.kit = PolicyKit(

@@ -10,7 +10,7 @@ An event that the table does not list for a step is ignored. It is a late respon
 
 from __future__ import annotations
 
-from enum import Enum, auto
+from enum import Enum
 from typing import Final
 
 from proxy.dialog.bridge import (
@@ -29,14 +29,14 @@ from proxy.dialog.bridge import (
 class TransferEvent(Enum):
     """An event that moves a transfer to another step."""
 
-    TARGET_SDP = auto()  # the target's offer or answer has arrived
-    GLARE = auto()  # a re-INVITE got 491, and is sent again after a pause (RFC 3261 §14.1)
-    TRANSFEREE_CHANGED_SDP = auto()  # its answer differs from the SDP that the target was offered
-    TARGET_OFFER_NEEDED = auto()  # the same in an attended transfer: the target must offer again
-    TARGET_CHANGED_SDP = auto()  # the target answered that update with another media address
-    SDP_AGREED = auto()  # both parties have each other's current SDP
-    LEGS_BRIDGED = auto()  # both dialog records name each other
-    FAILURE = auto()  # the target or the transferee rejected a request, hung up or timed out
+    TARGET_SDP = 1  # the target's offer or answer has arrived
+    GLARE = 2  # a re-INVITE got 491, and is sent again after a pause (RFC 3261 §14.1)
+    TRANSFEREE_CHANGED_SDP = 3  # its answer differs from the SDP that the target was offered
+    TARGET_OFFER_NEEDED = 4  # the same in an attended transfer: the target must offer again
+    TARGET_CHANGED_SDP = 5  # the target answered that update with another media address
+    SDP_AGREED = 6  # both parties have each other's current SDP
+    LEGS_BRIDGED = 7  # both dialog records name each other
+    FAILURE = 8  # the target or the transferee rejected a request, hung up or timed out
 
 
 _E = TransferEvent

@@ -13,6 +13,7 @@ import orjson
 import pytest
 
 from proxy.core.pending import LATE, Pending
+from proxy.core.registry import Features
 from proxy.features.auth.address_groups import AddressGroups
 from proxy.features.auth.authentication import Authentication
 from proxy.features.auth.result_cache import ABSENT, FOUND, AnswerCache
@@ -310,11 +311,17 @@ def test_user_credentials_are_shared_with_other_workers(child):
     assert told == [[], [bytes((InternalMessage.CREDENTIALS,)) + b"news"]]
 
 
+def features_with(auth):
+    features = Features()
+    features[Authentication] = auth
+    return features
+
+
 def test_hashes_are_not_queried_when_policy_supplies_passwords(child, tables):
     asked: list[int] = []
     for asks_policy in (True, False):
         auth = SimpleNamespace(asks_policy=asks_policy)
-        worker: Any = SimpleNamespace(now=5.0, authentication=auth)
+        worker: Any = SimpleNamespace(now=5.0, features=features_with(auth))
         lists = Lists(child, tables, worker, lambda kind, fields, pending: asked.append(kind))
         lists.look()
         assert lists.has_looked == asks_policy
@@ -329,7 +336,7 @@ def test_only_digest_algorithms_with_stored_hashes_are_offered(child, tables):
     def answer(_kind: int, _fields: object, pending: Pending) -> None:
         pending.finish(SimpleNamespace(status=Status.ANSWERED, rows=[rows.pop(0)]))
 
-    lists = Lists(child, tables, SimpleNamespace(now=5.0, authentication=auth), answer)  # type: ignore[arg-type]
+    lists = Lists(child, tables, SimpleNamespace(now=5.0, features=features_with(auth)), answer)  # type: ignore[arg-type]
     lists.look(), lists.look()
     assert offered == [(True, True, False), (True, False, True)]
     assert lists.has_looked

@@ -8,6 +8,7 @@ from typing import Any
 import orjson
 import pytest
 
+from proxy.core.registry import Features
 from proxy.dialog.deadlines import Intervals
 from proxy.features.auth.authentication import AuthenticationRules
 from proxy.features.dialog_tracking.call_tracker import CallTracker
@@ -386,7 +387,7 @@ def test_auth_table_files_are_recreated_when_settings_change(config, log, change
 
 
 def test_write_through_wait_uses_configured_limits(child):
-    worker: Any = SimpleNamespace(clock=None, internal_messages={})
+    worker: Any = SimpleNamespace(clock=None, internal_messages={}, features=Features())
     parked = parking_of(child, worker)
     assert (parked.wait_s, parked.limit) == (2.5, 17)
     assert parked.retry_after == b"Retry-After: 9\r\n"

@@ -40,7 +40,7 @@ pytestmark = pytest.mark.compiled
 
 
 def child_specs(config: Config) -> list[ChildSpec]:
-    from workers import roles  # which needs the compiled modules
+    from workers.cli import roles  # which needs the compiled modules
 
     return roles.child_specs(config)
 

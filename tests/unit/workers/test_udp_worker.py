@@ -497,7 +497,7 @@ def test_worker_resumes_orphaned_requests_of_any_listener_at_start(child, tmp_pa
         for number, left in enumerate((60, 60, -1)):
             request = register(f"u{number}", own, domain="example.com")
             row = Row(int(time.time()) + left, 7, 2**31 - 1, 1, phone.sockaddr, request)
-            assert worker.features[KeptRequests]._write(b"%016d" % number, row.binding())
+            assert worker.kept._write(b"%016d" % number, row.binding())
         worker.learn = lambda: slept.append(worker.layer.outbox.copy())
 
         def poll(seconds: float, most: int) -> list[tuple[int, int]]:
@@ -508,7 +508,7 @@ def test_worker_resumes_orphaned_requests_of_any_listener_at_start(child, tmp_pa
         worker.rest_s = lambda: 0.005
         assert (worker.serve(), slept) == (0, [[], 0.005])
         answers = [parse(office.phone.recv(4_096)).status for _ in range(2)]
-        assert (answers, worker.features[KeptRequests].table.count) == ([200, 200], 2)
+        assert (answers, worker.kept.table.count) == ([200, 200], 2)
 
 
 def test_stored_requests_of_peer_expire_by_location_sharing_tag(child, tmp_path):

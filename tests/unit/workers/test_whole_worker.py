@@ -267,7 +267,7 @@ def test_closed_nameserver_port_fails_lookup_at_once(child):
 
 def test_worker_has_handler_for_every_internal_message(office):
     heard = office.worker.worker.internal_messages
-    to_others = {"ORDER", "ROWS", "EVENT"}
+    to_others = {"ORDER", "ROWS", "EVENT", "AUTH_DROP"}
     # it has neither a database nor connections
     by_databases = {"DURABLE", "CREDENTIALS", "RELOAD_LIST"}
     unheard = {each.name for each in InternalMessage if each not in heard}
